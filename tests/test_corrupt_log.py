@@ -66,7 +66,7 @@ class CorruptLogTests(RepairCase):
     async def test_backup_that_times_out_on_a_stalled_disk_reports_no_corruption(self) -> None:
         await self.write_without()
         driver, thawed = self.services[0].driver, threading.Event()
-        mutator = driver._store._writer.mutator
+        mutator = driver.disk.store._writer.mutator
         commit = mutator.commit
         self.patch(mutator, "commit", lambda batch: thawed.wait() and commit(batch))
         self.patch(backups, "WRITTEN_S_MAX", 0.0)
@@ -79,7 +79,7 @@ class CorruptLogTests(RepairCase):
 
     async def back_up(self) -> bytes:
         driver = self.services[0].driver
-        backup, data = Backups(self.configs[0], driver, driver._store, reactor).begin(without_quorum=False), b""
+        backup, data = Backups(self.configs[0], driver, driver.disk.store, reactor).begin(without_quorum=False), b""
         try:
             while chunk := await backup.read():
                 data += chunk

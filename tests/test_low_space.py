@@ -22,7 +22,7 @@ class LowSpaceTests(RepairCase):
         await self.start()
         await self.rewrite()
         driver = self.services[0].driver
-        backups = Backups(self.configs[0], driver, driver._store, reactor)
+        backups = Backups(self.configs[0], driver, driver.disk.store, reactor)
         slow, pinned = backups.begin(False), [*(self.configs[0].data_dir / DIRECTORY_NAME).iterdir()]
         self.addCleanup(slow.close)
         await self.rewrite()

@@ -23,7 +23,7 @@ class RulesCase(InitialRowsCase):
         return "\n".join(map(formatEvent, self.events))
 
     def request(self, node=3):
-        return self.driver(node).dump_waits.for_backup()
+        return self.driver(node).database_guard.dump_waits.for_backup()
 
     def back_up(self, node=3):
         """Wait as a backup does, and return its warning."""

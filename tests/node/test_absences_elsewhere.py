@@ -59,7 +59,7 @@ class ReportedEndTests(ElsewhereCase):
 
     def test_peers_impossible_report_does_not_make_the_next_hello_invalid(self) -> None:
         self.confirmed(3)
-        ends = self.world.nodes[1].driver.absence_ends
+        ends = self.world.nodes[1].driver.peers.absence_ends
         (end,) = ends.report()
         huge = msgspec.structs.replace(end, revision=INT64_MAX, expected_ms=INT64_MAX, remaining_ms=INT64_MAX)
         ends.learn([huge, msgspec.structs.replace(huge, member=99)])

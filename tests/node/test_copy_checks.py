@@ -13,7 +13,7 @@ class CopyCheckCase(DifferingCase):
     config = ProtocolConfig(1, ())
 
     def request(self, node=3, is_forced=False):
-        return self.driver(node).dump_waits.for_backup(is_forced)
+        return self.driver(node).database_guard.dump_waits.for_backup(is_forced)
 
     def finish(self, *waits, limit_s=2.0):
         """Wait as backups do, and return their warnings."""

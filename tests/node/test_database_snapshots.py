@@ -433,14 +433,14 @@ class UnsupportedSnapshotTests(InitialRowsCase):
 
     def test_backup_does_not_warn_if_the_manager_provides_no_snapshots(self):
         self.patch(Table, "snapshot", lambda table: succeed(b""))
-        wait = self.driver(1).dump_waits.for_backup()
+        wait = self.driver(1).database_guard.dump_waits.for_backup()
         self.until(wait.is_over)
         self.assertEqual(wait.warning(), "")
 
     def test_failed_dump_is_not_repeated_and_a_backup_warns_at_once_even_in_an_outage(self):
         self.stop_databases(1)
         self.world.run(SNAPSHOT_RETRY_S + 1)
-        wait = self.driver(1).dump_waits.for_backup()
+        wait = self.driver(1).database_guard.dump_waits.for_backup()
         self.assertEqual((wait.is_over(), self.dumps(1), self.dumps(2)), (True, 1, 1))
         self.assertRegex(wait.warning(), "initial rows of resource manager table may be missing .*snapshot failed")
         self.assertIn("snapshot failed", self.snapshot(1)["problem"])

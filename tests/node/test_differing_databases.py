@@ -55,7 +55,7 @@ class DifferingCase(DatabaseCase):
         return report
 
     def doubt(self, node):
-        return self.driver(node).source_health.doubt("table")
+        return self.driver(node).database_guard.source_health.doubt("table")
 
     def assert_refuses(self, nodes, words=UNDECIDED):
         for node in nodes:

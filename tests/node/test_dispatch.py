@@ -17,7 +17,7 @@ class DispatchTests(MemoryCase):
             handled.append(message)
 
         # The samples do not fit the cluster's state, so only the routing is real.
-        driver.on_drain_message = record
+        driver.peers.on_drain_message = record
         driver.replica._on_message = dict.fromkeys(driver.replica._on_message, record)
         unhandled = set()
         for start, kind in enumerate(OPCODES.values()):
@@ -26,7 +26,7 @@ class DispatchTests(MemoryCase):
             self.notes.got.clear()
             link.dataReceived(encode_frame(message))
             if self.notes.got:
-                driver.received(2, message)
+                driver.peers.received(2, message)
                 self.assertEqual(handled[-1:], [message], f"{kind.__name__} has no handler")
             elif link.is_closing():
                 unhandled.add(kind)

@@ -162,7 +162,7 @@ class TieTests(TieCase):
     def test_backups_are_refused_without_a_new_dump(self):
         for node in (1, 2):
             self.assertIn(self.words, self.back_up(node))
-            self.assertEqual((self.dumps(node), self.driver(node).copy_gate.is_healthy()), (1, False))
+            self.assertEqual((self.dumps(node), self.driver(node).database_guard.copy_gate.is_healthy()), (1, False))
         self.assertIn(self.words, next(of_copies(self.snapshot(1))).detail)
 
     def test_new_member_waits_and_says_why(self):
@@ -210,14 +210,16 @@ class MemoryTieTests(TieTests):
         return list(self.world.nodes[node].kv_managers[0].items())
 
     def test_etcd_snapshots_share_the_doubt(self):
-        self.assertIn(self.words, self.driver(1).copy_gate.memory_doubt())
+        self.assertIn(self.words, self.driver(1).database_guard.copy_gate.memory_doubt())
 
     def test_restart_of_all_nodes_that_undoes_the_damage_ends_the_doubt(self):
         for node in (1, 2):
             self.world.crash(node)
         for node in (1, 2):
             self.world.restart(node)
-        self.until(lambda: not any(self.driver(node).copy_gate.doubt() for node in (1, 2)), 3 * POLL_INTERVAL_S)
+        self.until(
+            lambda: not any(self.driver(node).database_guard.copy_gate.doubt() for node in (1, 2)), 3 * POLL_INTERVAL_S
+        )
 
 
 class RepairByHandTests(TieCase):
@@ -239,13 +241,15 @@ class RepairByHandTests(TieCase):
         self.grow_log(4)
         self.until(lambda: self.driver(2).view.log_begin > applied)
         self.world.run(POLL_INTERVAL_S)
-        self.patch(self.driver(2).copy_gate, "poll", lambda: None)  # the member asks before the next poll
+        self.patch(
+            self.driver(2).database_guard.copy_gate, "poll", lambda: None
+        )  # the member asks before the next poll
         self.databases[2].rows.remove(b"stray")
         self.check()
         self.write(1)
         repaired = self.driver(1).applied
         after_repair()
-        self.patch(self.driver(1).copy_gate, "withheld", lambda: "it is not asked in this test")
+        self.patch(self.driver(1).database_guard.copy_gate, "withheld", lambda: "it is not asked in this test")
         self.world.restart(3)
         self.settle()
         self.assertGreaterEqual(self.snapshot(3)["seq"], repaired)
@@ -262,7 +266,7 @@ class ThreeContentsTests(CopyCase):
         self.join()
         self.refused(4)
         self.assertIn("table differs", self.back_up(1))
-        self.assertEqual(self.driver(1).copy_gate.memory_doubt(), "")
+        self.assertEqual(self.driver(1).database_guard.copy_gate.memory_doubt(), "")
         self.remove(3)
         self.refused(4)
         self.assertEqual([self.dumps(node) for node in (1, 2, 3)], [1] * 3)
@@ -288,7 +292,10 @@ class SnapshotChecksumTests(CopyCase):
         self.until(lambda: 3 not in self.driver(1).view.table.normal)
         self.damage_memory(2)
         self.grow_log()
-        self.until(lambda: all("different data in memory" in self.driver(k).copy_gate.doubt() for k in (1, 2)), 5.0)
+        self.until(
+            lambda: all("different data in memory" in self.driver(k).database_guard.copy_gate.doubt() for k in (1, 2)),
+            5.0,
+        )
 
 
 class OmittedManagerTests(CopyCase):
@@ -416,7 +423,7 @@ class WitnessTests(WitnessCase):
         self.assertIn("lacks the initial rows of resource manager table", self.back_up(3))
 
     def test_backup_prefers_a_data_node(self):
-        self.assertEqual([self.driver(k).copy_gate.is_healthy() for k in (1, 3)], [True, False])
+        self.assertEqual([self.driver(k).database_guard.copy_gate.is_healthy() for k in (1, 3)], [True, False])
 
     def test_backup_of_a_copied_snapshot_does_not_warn(self):
         self.write(1)
@@ -440,14 +447,14 @@ class WitnessInDoubtTests(WitnessCase):
         self.write(1)
         self.grow_log(2)
         self.until(lambda: self.world.disks[3].state)
-        gate, held = self.driver(3).copy_gate, self.world.disks[3].state
+        gate, held = self.driver(3).database_guard.copy_gate, self.world.disks[3].state
         self.outcome(self.driver(1).check_corruption(5.0))
         self.until(gate.withheld)
         self.assertIn("databases of resource manager table differ", self.back_up(3))
         self.world.crash(3)
         self.replace_disk(2)
         self.world.restart(3)
-        gate = self.driver(3).copy_gate
+        gate = self.driver(3).database_guard.copy_gate
         self.until(lambda: "has yet to replace" in gate.withheld())
         self.until(lambda: not gate.withheld())
         self.assertNotEqual(self.world.disks[3].state, held)

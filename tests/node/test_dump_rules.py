@@ -76,7 +76,7 @@ class NoSnapshotTests(RulesCase):
 
     def test_backup_has_no_fallback(self):
         self.assertFalse(self.request().has_fallback)
-        self.assertRaises(NoQuorum, self.driver(3).dump_waits.check_backup)
+        self.assertRaises(NoQuorum, self.driver(3).database_guard.dump_waits.check_backup)
 
 
 class NewMemberTests(RulesCase):

@@ -101,7 +101,7 @@ class LateNodeTests(SynchronousTestCase):
     def test_heartbeat_that_was_read_before_the_tick_is_dropped_after_a_long_stop(self) -> None:
         stale = replace(self.handled(Heartbeat)[-1], beat=1000)
         self.stop_for(LONG_STOP_S + 1)
-        self.driver.received(1, stale)
+        self.driver.peers.received(1, stale)
         self.resume()
         self.assertLess(self.driver.replica.follower.beat, stale.beat)
 
@@ -110,5 +110,5 @@ class LateNodeTests(SynchronousTestCase):
         self.resume()
         self.world.run(1.0)
         self.steps.sent.clear()
-        self.driver.received(1, self.handled(Heartbeat)[-1])
+        self.driver.peers.received(1, self.handled(Heartbeat)[-1])
         self.assertEqual(self.replies(HeartbeatReply), [SendDatagram])

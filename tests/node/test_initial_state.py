@@ -184,10 +184,10 @@ class InitialStateTests(InitialStateCase):
         self.assertEqual(self.back_up(4), "")
 
     def test_node_does_not_tell_its_peers_that_it_has_a_database(self):
-        self.assertFalse(self.driver(3).identity().has_database)
+        self.assertFalse(self.driver(3).peers.identity().has_database)
 
     def test_backup_prefers_the_node_to_a_witness(self):
-        self.assertIs(self.driver(3).copy_gate.is_healthy(), True)
+        self.assertIs(self.driver(3).database_guard.copy_gate.is_healthy(), True)
 
 
 class IncrementalInitialStateTests(InitialStateTests):
@@ -314,7 +314,7 @@ class EmptyDatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapsh
 
     def test_backup_and_new_member_get_the_log(self):
         self.write(1)
-        waits = self.driver(1).dump_waits
+        waits = self.driver(1).database_guard.dump_waits
         wait = waits.for_backup()
         self.until(lambda: waits.check_backup() or wait.is_over())
         self.assertEqual(wait.warning(), "")
@@ -338,7 +338,7 @@ class DatabaseBesideManagerWithoutSnapshotsTests(BesideManagerWithoutSnapshotsCa
     table = Table
 
     def test_backup_warns_that_the_initial_rows_are_missing(self):
-        wait = self.driver(1).dump_waits.for_backup()
+        wait = self.driver(1).database_guard.dump_waits.for_backup()
         self.until(wait.is_over)
         self.assertIn("initial rows of resource manager table may be missing", wait.warning())
 

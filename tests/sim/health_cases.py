@@ -45,9 +45,9 @@ class MeasuredCase(StarvationCase):
 
     def drop(self, node_id, kind):
         node = self.world.nodes[node_id]
-        receive = node.driver.received
+        receive = node.driver.peers.received
         return self.patch(
-            node.driver, "received", lambda peer, message: type(message) is kind or receive(peer, message)
+            node.driver.peers, "received", lambda peer, message: type(message) is kind or receive(peer, message)
         )
 
 

@@ -18,7 +18,7 @@ class ProxyAnnouncementTests(unittest.SynchronousTestCase):
         """Let the master receive an announcement from node 4 for node 2, and run until node 2 is marked failed."""
         member = self.world.nodes[2]
         incarnation = member.driver.replica.context.incarnation
-        self.master.received(4, Inactive(2, incarnation, 1, 0, "custom", 60_000, 0, 0, "node 4: operator"))
+        self.master.peers.received(4, Inactive(2, incarnation, 1, 0, "custom", 60_000, 0, 0, "node 4: operator"))
         member.freeze()
         self.world.run_until(lambda: self.master.view.table[2].standing is Standing.FAILED, 10, "the failure", 0.05)
 

@@ -94,12 +94,12 @@ class SuccessorTests(AbsentMasterCase):
         world = self.start(nodes=4)
         world.crash(4)
         for node_id in (2, 3):  # the master does not learn of its absence, and so does not hand over
-            world.nodes[node_id].driver.received(1, Inactive(1, 1, 1, 1, "snapshot", 60_000, 0, 0, SELF))
+            world.nodes[node_id].driver.peers.received(1, Inactive(1, 1, 1, 1, "snapshot", 60_000, 0, 0, SELF))
         mastership = world.nodes[2].driver.replica.mastership
         world.run_until(lambda: mastership.core.probing is not None, 1.0, "the pre-vote", every_s=0.0001)
         reply = ProbeReply(mastership.core.journal.promised, mastership.core.nonce, True)
         for peer in (3, 4):  # before the master's next heartbeat ends the pre-vote
-            world.nodes[2].driver.received(peer, reply)
+            world.nodes[2].driver.peers.received(peer, reply)
         world.run_until(lambda: mastership.role is MastershipRole.CLAIMING, 1.0, "the claim", every_s=0.0001)
         world.run_until(lambda: mastership.role is not MastershipRole.CLAIMING, 1.0, "the end of the election")
         self.assertIsNotNone(mastership.term)

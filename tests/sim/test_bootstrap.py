@@ -275,9 +275,9 @@ class SoleVoterTests(BootstrapCase):
     def test_wait_begins_when_the_peer_port_opens(self):
         world = self.start(1)
         self.restore(1)
-        world.nodes[1].driver.set_listening(False)
+        world.nodes[1].driver.peers.set_listening(False)
         world.run(2 * ALONE_S)
-        world.nodes[1].driver.set_listening(True)
+        world.nodes[1].driver.peers.set_listening(True)
         self.assertGreaterEqual(self.time_to_quorum_s(), ALONE_S)
 
     def test_restored_first_node_follows_the_master_of_the_later_members(self):

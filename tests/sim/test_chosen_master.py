@@ -44,10 +44,10 @@ class ChoiceCase(HealthCase):
     def alter_handoffs(self, node_id, **changes):
         driver = self.world.nodes[node_id].driver
 
-        def altered(peer, message, received=driver.received):
+        def altered(peer, message, received=driver.peers.received):
             received(peer, msgspec.structs.replace(message, **changes) if isinstance(message, Handoff) else message)
 
-        self.patch(driver, "received", altered)
+        self.patch(driver.peers, "received", altered)
 
 
 class ReinstatementTests(ChoiceCase):
@@ -224,9 +224,9 @@ class LateHandoffTests(ChoiceCase):
     def setUp(self):
         self.choose()
         driver, held = self.world.nodes[1].driver, []
-        received = driver.received
+        received = driver.peers.received
         self.patch(
-            driver, "received", lambda k, each: held.append(each) if type(each) is Handoff else received(k, each)
+            driver.peers, "received", lambda k, each: held.append(each) if type(each) is Handoff else received(k, each)
         )
         self.leave(3)
         self.world.run_until(lambda: self.world.master() == 1, 5, "the election", 0.05)

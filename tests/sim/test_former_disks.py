@@ -69,7 +69,7 @@ class ReplacedFollowerTests(unittest.SynchronousTestCase):
 
     def rejecting(self, identity: Identity) -> list[int]:
         """Return the other nodes that would reject a link from this process."""
-        return [k for k in self.others if self.world.nodes[k].driver.former_disk_reason(self.replaced, identity)]
+        return [k for k in self.others if self.world.nodes[k].driver.peers.former_disk_reason(self.replaced, identity)]
 
     def check_waits_until_overdue(self) -> None:
         world = self.world

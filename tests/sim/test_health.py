@@ -184,11 +184,11 @@ class ProbationTests(HealthCase):
         self.start()
         driver = self.world.nodes[2].driver
 
-        def without_probation(peer, message, received=driver.received):
+        def without_probation(peer, message, received=driver.peers.received):
             is_handoff = isinstance(message, Handoff)
             received(peer, msgspec.structs.replace(message, probation_ms=msgspec.UNSET) if is_handoff else message)
 
-        self.patch(driver, "received", without_probation)
+        self.patch(driver.peers, "received", without_probation)
         self.starve(1)
         self.assert_node_2_stays()
 

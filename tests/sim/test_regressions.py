@@ -115,7 +115,7 @@ class RegressionTests(unittest.SynchronousTestCase):
         world.run_until(world.quiet, 30.0, "everything is settled")
         for node_id in (2, 3, 4):
             world.freeze(node_id)
-        world.nodes[1].driver.received(4, Inactive(4, 1, 1, 1, "custom", 9000, 0, 0))  # cannot be committed now
+        world.nodes[1].driver.peers.received(4, Inactive(4, 1, 1, 1, "custom", 9000, 0, 0))  # cannot be committed now
         opened: list[Absence] = []
         world.nodes[5].driver.absences.begin("migrate_out", 20.0, wait_s=0.01).addCallback(opened.append)
         world.run(0.05)
@@ -135,8 +135,8 @@ class RegressionTests(unittest.SynchronousTestCase):
         term = master.replica.term
         assert term is not None
         term.order_standing(StandingEntry(2, Standing.NORMAL, True, 1, 0))  # later changes must wait for this entry
-        master.received(3, Inactive(3, 1, 1, 1, "custom", 9000, 0, 0, "self"))
-        master.received(5, Resumed(5, 1, 1, 0, 0, 0))
+        master.peers.received(3, Inactive(3, 1, 1, 1, "custom", 9000, 0, 0, "self"))
+        master.peers.received(5, Resumed(5, 1, 1, 0, 0, 0))
         world.run(0.05)
         standings = [entry.standing for entry in world.logs()[1] if entry.standing and entry.standing.node_id == 5]
         taken = next(index for index, entry in enumerate(standings) if not entry.voter)

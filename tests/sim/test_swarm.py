@@ -123,7 +123,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         core = candidate.replica.mastership.core
         world.run_until(lambda: bool(core.candidacy and core.candidacy.transfer), 5.0, "node 2 fetches", 0.0001)
         transfer = core.candidacy.transfer
-        candidate.received(3, FetchRefused(transfer.epoch, transfer.log_epoch, "it has promised a later epoch"))
+        candidate.peers.received(3, FetchRefused(transfer.epoch, transfer.log_epoch, "it has promised a later epoch"))
         world.run_until(lambda: world.master() == 2 and candidate.view.has_quorum, 5.0, "node 2 is master")
         self.assertGreater(candidate.view.promised, transfer.epoch)
         self.assertIn(CoverageProbe.GRANTER_MOVED_ON, candidate.replica.context.reached)

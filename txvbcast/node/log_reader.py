@@ -19,7 +19,7 @@ log = Logger()
 class LogReader:
     """Executes the core's log reads. See :mod:`txvbcast.core.replication.log_recovery` for what follows a failed one.
 
-    :ivar read_store: see :meth:`txvbcast.node.driver.LogStore.read`.
+    :ivar read_store: see :meth:`txvbcast.node.local_disk.LogStore.read`.
     :ivar step: passes an input to the replica.
     :ivar emit_event: emits an event about this node.
     :ivar halt: halts the node with an error.

@@ -73,7 +73,7 @@ class ProgressMonitor:
         self._is_probing = False
 
     def _unserved(self) -> str:
-        before, self._awaited_turn = self._awaited_turn, self._driver.awaited_turn
+        before, self._awaited_turn = self._awaited_turn, self._driver.timers.awaited_turn
         if self._is_probing:
             return "the end-of-turn queue is not served"
         if before is not None and before == self._awaited_turn:

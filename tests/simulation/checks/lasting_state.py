@@ -60,7 +60,7 @@ _REASONS: Final = {
         MastershipCore.term MasterTerm.has_new_choice PendingAbsences.has_stood_in Responsiveness
     """,
     "It is the latest of its kind, such as the report of a peer, and the next one replaces it.": """
-        CheckResults DatabaseMonitor._absence DiskRegistry.untrusted Divergence.conflicts Driver._timers Election._asked
+        CheckResults DatabaseMonitor._absence DiskRegistry.untrusted Divergence.conflicts Election._asked
         Election.blocked_reasons FailedSuccessors.retry_s FetchSources.avoided FetchSources.lags Follower.interrupted
         Follower.proposed ForwardSession.firsts ForwardSession.name AbsentForwards.refused_s KeyValueManager._garbage
         KnownDisks.by_id KvStore.copied Lessor._carried LinkMonitor._progress LinkMonitor._silent_polls
@@ -73,7 +73,7 @@ _REASONS: Final = {
         SoleVoterWarning.table Ticker._omitted_due_s
         CorruptionCheck._hashed DatabaseChecksums.results DatabaseChecksums.tables DatabaseResults DatabaseScans._names
         FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported CorruptionCheck.on_demand
-        CorruptionCheck._plain_hashed CorruptionCheck._plain_due_since_s PlainChecksums PlainResults
+        CorruptionCheck._plain_hashed CorruptionCheck._plain_due_since_s PlainChecksums PlainResults CoreTimers._timers
     """,
     "It is a measurement, a statistic, or a record of the past with a limit of its own.": """
         Absence AbsenceHistory.completed Absences._finished Counters EventLevels EventLog._events Health.measured

@@ -299,7 +299,7 @@ class Verdict:
     def _is_voter(self, node_id: int) -> bool:
         node = self._world.nodes[node_id]
         member = node.driver.view.dispatched_table[node_id]
-        return (member.voter or node_id in self.learners) and member.disk_id == node.driver.identity().disk_id
+        return (member.voter or node_id in self.learners) and member.disk_id == node.driver.peers.identity().disk_id
 
     # --- what clients see ---------------------------------------------------------------
 

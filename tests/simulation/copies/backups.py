@@ -54,12 +54,12 @@ class Backups:
                 return
         if not driver.applied:
             return
-        driver.dump_waits.check_backup()
-        wait = driver.dump_waits.for_backup()
+        driver.database_guard.dump_waits.check_backup()
+        wait = driver.database_guard.dump_waits.for_backup()
         self._hosts.comparisons.begin(wait, node)
         try:
             while not wait.is_over():
-                driver.dump_waits.check_backup()
+                driver.database_guard.dump_waits.check_backup()
                 await deferLater(clock, POLL_INTERVAL_S)
         except NoQuorum:
             self._hosts.comparisons.end(wait)

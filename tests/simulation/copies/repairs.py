@@ -49,7 +49,7 @@ class Repairs:
         nodes = [self._world.nodes[node_id] for node_id in self._hosts.ledgers]
         if not all(node.is_listening for node in self._world.present.values()):
             return
-        if not any(node.driver.source_health.doubt(Ledger.name) for node in nodes):
+        if not any(node.driver.database_guard.source_health.doubt(Ledger.name) for node in nodes):
             self._injector.operate()
             return
         kept = next((node for node in nodes if node.disk is self._kept), None) or max(

@@ -79,7 +79,9 @@ class CopyRun:
             return {node_id: strays_in(hosts.databases[node_id].rows) for node_id in hosts.ledgers}
 
         def is_repaired() -> bool:
-            doubts = (node.driver.copy_gate.withheld() for node in world.alive if node.node_id in hosts.ledgers)
+            doubts = (
+                node.driver.database_guard.copy_gate.withheld() for node in world.alive if node.node_id in hosts.ledgers
+            )
             return world.quiet() and len(set(strays().values())) < 2 and not any(doubts)
 
         world.count_check("last report", is_skipped=False)

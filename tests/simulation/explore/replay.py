@@ -254,11 +254,11 @@ class ReplayNode:
         """Open the link to a peer, if the peer is running."""
         other = self._world.nodes[peer]
         if other is not None:
-            self.driver.peer_up(peer, other.driver.identity())
+            self.driver.peers.peer_up(peer, other.driver.peers.identity())
 
     def on_down(self, peer: int) -> None:
         """Close the link to a peer."""
-        self.driver.peer_down(peer, "the connection ended")
+        self.driver.peers.peer_down(peer, "the connection ended")
 
     def on_silence(self, *silent: int) -> None:
         """Advance time while the peers in ``silent`` send nothing, until the node's role changes or all timeouts
@@ -270,7 +270,7 @@ class ReplayNode:
         def tick() -> None:
             self.tick()
             for peer in others:
-                self.driver.received(peer, STALE_REPLY)
+                self.driver.peers.received(peer, STALE_REPLY)
                 self.finish_turn()
 
         quiet_time(tick, lambda: replica.mastership.role, self._scope.nodes)
@@ -404,7 +404,7 @@ class Replay:
     def _run_event(self, line: TraceLine) -> None:
         node = self._running(line)
         if line.event[0] == "receives":
-            node.driver.received(line.sender, self._message(line))
+            node.driver.peers.received(line.sender, self._message(line))
         else:
             happen: Callable[..., None] | None = getattr(node, f"on_{line.event[0]}", None)
             if happen is None:

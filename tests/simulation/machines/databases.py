@@ -337,7 +337,7 @@ class Databases(SimObserver):
             node = self._random.choice(able)
             if not node.driver.view.tail:
                 return  # the HTTP API refuses to back up an empty disk
-            wait, ledger = node.driver.dump_waits.for_backup(), self._ledgers[node.node_id]
+            wait, ledger = node.driver.database_guard.dump_waits.for_backup(), self._ledgers[node.node_id]
             self._backups[wait] = node
             self._poll_backup(wait, ledger, getattr(ledger, "opened", 0), node.driver.applied)
 

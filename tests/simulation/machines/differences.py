@@ -36,7 +36,7 @@ class Differences(SimObserver):
                 raise Violation(f"invariant 59: node {node.node_id} submits without a vote, but its database differs")
         elif type(event) is Received and type(event.message) in (Heartbeat, HeartbeatReply):
             self._check_stop(node)
-            if not self._may_differ and (doubt := node.driver.source_health.doubt(Ledger.name)):
+            if not self._may_differ and (doubt := node.driver.database_guard.source_health.doubt(Ledger.name)):
                 raise Violation(f"invariant 59: no database has wrong rows, but node {node.node_id} says that {doubt}")
 
     def _check_stop(self, node: SimNode) -> None:

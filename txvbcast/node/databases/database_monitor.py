@@ -49,19 +49,18 @@ class DatabaseHost(Protocol):
     def applied(self) -> int:
         """The seq of the last entry that the resource managers have applied."""
 
-    def poll_differences(self) -> None:
-        """React to changes of the members that bear on a difference between their databases."""
-
 
 class DatabaseMonitor:
     """Announces, extends and ends the absence of one node.
 
+    :param poll_differences: called in each check, to react to differences between the members' databases.
     :ivar on_users_checked: called after each check, with whether this node's users are outdated.
     """
 
-    def __init__(self, driver: DatabaseHost, clock: Clock) -> None:
+    def __init__(self, driver: DatabaseHost, poll_differences: Callable[[], None], clock: Clock) -> None:
         self.on_users_checked: Callable[[bool], None] = lambda are_outdated: None
         self._driver = driver
+        self._poll_differences = poll_differences
         self._clock = clock
         self._databases = driver.resource_managers.databases
         self._absence: Absence | None = None
@@ -110,7 +109,7 @@ class DatabaseMonitor:
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         for calls in self._databases.calls.values():
             calls.on_poll(self._clock.seconds())
-        self._driver.poll_differences()
+        self._poll_differences()
         self._check_users()
         self._assess()
         if self._absence is None or self._absence.over:

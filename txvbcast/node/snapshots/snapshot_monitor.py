@@ -20,7 +20,6 @@ class SnapshotHost(Protocol):
     view: ReplicaView
     halted: bool
     snapshotter: Snapshotter
-    copy_gate: CopyGate
 
     @property
     def refused_copy(self) -> str:
@@ -34,8 +33,9 @@ class SnapshotHost(Protocol):
 class SnapshotMonitor:
     """Polls the snapshotter of a running node."""
 
-    def __init__(self, host: SnapshotHost, clock: Clock) -> None:
+    def __init__(self, host: SnapshotHost, copy_gate: CopyGate, clock: Clock) -> None:
         self._host = host
+        self._copy_gate = copy_gate
         self._clock = clock
         self._timer: Timer | None = None
         self._polled_seq = 0
@@ -54,7 +54,7 @@ class SnapshotMonitor:
         if self._host.halted:
             return
         self.start()
-        self._host.copy_gate.poll()
+        self._copy_gate.poll()
         logged, self._refused = self._refused, self._host.refused_copy
         if self._refused not in ("", logged):
             log.warn("waiting for a copy of the data: {refusals}", refusals=self._refused)
