@@ -6,7 +6,8 @@ import msgspec
 
 from tests.node.test_absences import AbsencesCase
 from tests.simulation.machines.impairments import Machines
-from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.core.base.notice import Notice
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.absence.policy import OPERATOR
 from txvbcast.wire.absence_sources import ANY_SOURCE
 from txvbcast.wire.messages import INT64_MAX, AbsenceEnd
@@ -58,7 +59,7 @@ class ReportedEndTests(ElsewhereCase):
 
     def test_peers_impossible_report_does_not_make_the_next_hello_invalid(self) -> None:
         self.confirmed(3)
-        ends = self.world.nodes[1].driver.absence_ends
+        ends = self.world.nodes[1].driver.peers.absence_ends
         (end,) = ends.report()
         huge = msgspec.structs.replace(end, revision=INT64_MAX, expected_ms=INT64_MAX, remaining_ms=INT64_MAX)
         ends.learn([huge, msgspec.structs.replace(huge, member=99)])
