@@ -1,6 +1,7 @@
 """``vbcast platform`` reports whether the VM generation is visible, and its set-up makes it so, in a fake root."""
 
 import json
+import shutil
 
 from tests.cli.test_platform import PlatformCase, install_logind, make_qemu_guest
 from txvbcast.admin_client.status_fields import complete
@@ -31,6 +32,15 @@ class VmGenerationTests(PlatformCase):
         self.assertIn("setup --vm-generation", of_status(self.machine, status).remedy)
         self.machine.path(QEMU_FILE).unlink()
         self.assertIn("give this VM a generation ID", of_status(self.machine, status).remedy)
+
+    def test_kubevirt_guest_is_not_advised_to_get_a_generation_id(self) -> None:
+        status = complete({"adapters": [{"adapter": "pause", "generation_sources": []}]})
+        self.machine.write("/sys/class/dmi/id/sys_vendor", "KubeVirt\n", 0o644)
+        self.assertIn("setup --vm-generation", of_status(self.machine, status).remedy)  # a sidecar has added one
+        self.machine.path(QEMU_FILE).unlink()
+        self.assertRegex(of_status(self.machine, status).remedy, "^run 'vbcast new-disk'")
+        shutil.rmtree(self.machine.path("/sys/firmware"))  # the kernel module is not loaded
+        self.assertRegex(of_status(self.machine, status).remedy, "^run 'vbcast new-disk'")
 
     def test_option_can_be_previewed_repeated_and_undone(self) -> None:
         install_logind(self.machine)

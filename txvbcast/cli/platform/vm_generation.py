@@ -89,9 +89,10 @@ def of_config(machine: Machine, config: Config | None) -> Visibility:
 
 
 def _remedy(machine: Machine) -> str:
-    if _may_have_device(machine):
+    is_offered = machine.platform() is not Platform.KUBEVIRT  # which has no setting for a generation ID
+    if _may_have_device(machine) and (is_offered or machine.has(QEMU_FILE)):
         return f"the node's service does not make {QEMU_FILE} readable: run '{_COMMAND}'"
-    if machine.platform() in _QEMU_PLATFORMS:
+    if machine.platform() in _QEMU_PLATFORMS and is_offered:
         return f"give this VM a generation ID ({_MANUAL}), or run 'vbcast new-disk' after restoring a disk"
     return f"run 'vbcast new-disk' after restoring a disk, and see {_MANUAL}"
 
