@@ -1,6 +1,7 @@
 """A mock of the Proxmox VE API, written from the source of qemu-server and pve-guest-common."""
 
 import json
+import time
 from typing import Any
 
 from tests.adapters.management import OTHER_UUID, UUID, Reply
@@ -13,6 +14,7 @@ class FakeProxmox:
 
     :ivar down: the hosts that the API server cannot forward requests to.
     :ivar offline: the hosts that have left the cluster.
+    :ivar rejection_delay_s: the time for which pve-http-server holds back each response with the status 401.
     """
 
     def __init__(self) -> None:
@@ -28,9 +30,12 @@ class FakeProxmox:
         self.snapshots: list[dict[str, Any]] = [{"name": "old", "vmstate": 1}, {"name": "current", "running": 1}]
         self.down: set[str] = set()
         self.offline: set[str] = set()
+        self.token = TOKEN
+        self.rejection_delay_s = 3.0
 
     def respond(self, path: str, headers: Any, _body: str) -> Reply:
-        if headers["Authorization"] != f"PVEAPIToken={TOKEN}":
+        if headers["Authorization"] != f"PVEAPIToken={self.token}":
+            time.sleep(self.rejection_delay_s)
             return Reply(status=401)
         match path.removeprefix("/api2/json/").split("/"):
             case ["cluster", "resources?type=vm"]:

@@ -1,6 +1,7 @@
 """The ``proxmox`` adapter against a mock, and the behaviour that it shares with the other management API adapters."""
 
 import os
+from typing import Any
 
 from tests.adapters.fake_proxmox import TOKEN, FakeProxmox
 from tests.adapters.management import OTHER_UUID, SWAPPED_UUID, UUID, HttpsServer, ManagementCase, Reply
@@ -17,6 +18,7 @@ class ProxmoxCase(ManagementCase):
         super().setUp()
         self.patch(polling, "back_off_s", lambda _: 0.02)
         self.proxmox = FakeProxmox()
+        self.proxmox.rejection_delay_s = 0  # tests/watcher/test_startup.py waits for it
         self.server = HttpsServer(self, self.certs, self.proxmox.respond)
         self.options["url"] = self.server.url
         self.secret_file.write_text(f"{TOKEN}\n")
@@ -161,7 +163,7 @@ class SearchTests(ProxmoxCase):
 class ConnectionTests(ProxmoxCase):
     async def test_server_of_another_ca_receives_no_request(self) -> None:
         self.start(ca_file=str(directory(self.folder / "other", "f" * 32).ca))
-        self.assertRegex(await self.problem(), "certificate verify failed.*CA file")
+        self.assertRegex(await self.problem(), "not issued by a trusted CA.*CA file")
         self.assertEqual(self.server.paths, [])
 
     async def test_server_with_a_certificate_for_another_name_receives_no_request(self) -> None:
@@ -187,6 +189,31 @@ class ConnectionTests(ProxmoxCase):
         self.assertIn("status 401; check that the credential", await self.problem())
         self.secret_file.write_text(f"\n{TOKEN}\r\n \t\n")
         await self.assert_watches_own_vm()
+
+    async def test_rotated_token_is_used_before_the_old_one_is_rejected(self) -> None:
+        def respond(path: str, headers: Any, body: str) -> Reply:
+            if headers["Authorization"].endswith(rotated):
+                self.proxmox.token = rotated
+            return self.proxmox.respond(path, headers, body)
+
+        rotated, self.server.respond = "a@pve!new=token", respond
+        sink = self.watch("103")
+        await self.polled()
+        self.secret_file.write_text(rotated)
+        await self.polled()
+        self.assertEqual((self.proxmox.token, sink.of("lost")), (rotated, []))
+
+    async def test_token_is_kept_while_its_file_is_empty_missing_or_stalled(self) -> None:
+        sink = self.start()
+        await self.polled()
+        self.secret_file.write_text("")
+        await self.polled()
+        self.secret_file.unlink()
+        await self.polled()
+        os.mkfifo(self.secret_file)
+        self.addCleanup(os.close, os.open(self.secret_file, os.O_RDWR))  # until then, a read waits
+        await self.polled()
+        self.assertEqual(sink.of("lost"), [])
 
     async def test_bad_responses_are_reported_without_their_content(self) -> None:
         for reply, expected in (

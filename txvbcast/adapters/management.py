@@ -5,14 +5,16 @@ therefore covers the whole operation, and is extended while the polls succeed.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 import attrs
+from twisted.internet import defer
 from zope.interface import implementer
 
 from txvbcast.adapters import smbios
 from txvbcast.adapters.guest_sink import report_reconciled
-from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound, SetupError
+from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound, SetupError, read_secret
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.platform_adapter import PlatformAdapter
@@ -131,10 +133,15 @@ class ManagementAdapter(PlatformAdapter):
         return ""
 
     async def _open(self) -> ManagementApi:
+        """Return the client with the current credential, because a rotated one may soon expire."""
         settings = self._settings.api
         if self._api is None:
             files = await self._disk.run(lambda: ApiFiles.read(settings))
             self._api = ManagementApi(self._timeouts, settings, files)
+        else:
+            with suppress(SetupError, defer.TimeoutError):  # the last credential may still work
+                reading = self._disk.run(lambda: read_secret(settings.secret_file))
+                self._api.secret = await reading.addTimeout(self._settings.interval_s, self._timeouts)
         return self._api
 
     def _close(self, problem: str) -> str:

@@ -14,15 +14,17 @@ from urllib.parse import urlsplit
 import attrs
 import msgspec
 from OpenSSL import crypto
-from twisted.internet.ssl import Certificate, VerificationError, optionsForClientTLS, trustRootFromCertificates
 from twisted.web.client import RequestTransmissionFailed, ResponseFailed
-from twisted.web.iweb import IPolicyForHTTPS
-from zope.interface import implementer
 
 from txvbcast.adapters.cloud_metadata import MetadataClient, MetadataResponse
+from txvbcast.adapters.management_tls import ManagementTls
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
+from txvbcast.security.tls_errors import CertificateRefused
 
+#: The time limit for a request. It must exceed the 3 s for which Proxmox VE delays a rejection, or a wrong token would
+#: look like a silent platform. A silent platform delays a watcher's start by this much.
+DEFAULT_TIMEOUT: Final = "5s"
 _SECRET_BYTES_MAX: Final = 16 << 10
 _CA_BYTES_MAX: Final = 4 << 20
 #: The CA bundles of Debian, Red Hat and SUSE.
@@ -81,9 +83,8 @@ class ApiSettings:
         url = given.url("url", url, example="https://platform.example:8443").rstrip("/")
         secret_file = _absolute(secret_option, given.text(secret_option))
         ca_file = given.text_or_none("ca_file")
-        return cls(
-            url, secret_file, _absolute("ca_file", ca_file) if ca_file else None, given.duration_s("timeout", "5s")
-        )
+        timeout_s = given.duration_s("timeout", DEFAULT_TIMEOUT)
+        return cls(url, secret_file, _absolute("ca_file", ca_file) if ca_file else None, timeout_s)
 
 
 def _absolute(option: str, path: str) -> Path:
@@ -92,23 +93,12 @@ def _absolute(option: str, path: str) -> Path:
     return Path(path)
 
 
-@implementer(IPolicyForHTTPS)
-@attrs.frozen
-class _OneHostPolicy:
-    """A TLS policy that reuses one context, so that the CAs are not loaded for each connection."""
-
-    creator: Any
-
-    def creatorForNetloc(self, hostname: bytes, port: int) -> Any:
-        return self.creator
-
-
 @attrs.frozen
 class ApiFiles:
     """The contents of the files that :class:`ApiSettings` names."""
 
     secret: str = attrs.field(repr=False)
-    tls: _OneHostPolicy
+    tls: ManagementTls
 
     @classmethod
     def read(cls, settings: ApiSettings) -> ApiFiles:
@@ -116,16 +106,24 @@ class ApiFiles:
 
         :raises SetupError: a file is unreadable or invalid.
         """
-        lines = _read(settings.secret_file, _SECRET_BYTES_MAX).splitlines()
-        secret = b"\n".join(line for line in lines if line.strip()).decode(errors="surrogateescape")
-        if not secret or not secret.isprintable():
-            raise SetupError(f"{settings.secret_file} must contain the credential as one line of text")
+        secret = read_secret(settings.secret_file)
         # OpenSSL would search the system's CA directory during each handshake, in the reactor thread.
         ca_file = settings.ca_file or _system_bundle()
         if ca_file is None:
             raise SetupError("this system has no CA bundle; specify a CA file")
-        trusted = trustRootFromCertificates(_read_authorities(Path(ca_file)))
-        return cls(secret, _OneHostPolicy(optionsForClientTLS(urlsplit(settings.url).hostname or "", trusted)))
+        return cls(secret, ManagementTls(urlsplit(settings.url).hostname or "", _read_authorities(Path(ca_file))))
+
+
+def read_secret(path: Path) -> str:
+    """Read a token or password. This waits for the disk, so call it in a thread.
+
+    :raises SetupError: the file is unreadable or invalid.
+    """
+    lines = _read(path, _SECRET_BYTES_MAX).splitlines()
+    secret = b"\n".join(line for line in lines if line.strip()).decode(errors="surrogateescape")
+    if not secret or not secret.isprintable():
+        raise SetupError(f"{path} must contain the credential as one line of text")
+    return secret
 
 
 def _system_bundle() -> str | None:
@@ -139,11 +137,12 @@ def _system_bundle() -> str | None:
     return next(filter(os.path.isfile, _SYSTEM_BUNDLES), default.cafile)
 
 
-def _read_authorities(path: Path) -> list[Certificate]:
+def _read_authorities(path: Path) -> list[crypto.X509]:
     # OpenSSL parses them, because cryptography deprecates the serial number 0, which some public roots have.
     problem = f"{path} must contain CA certificates in PEM format"
+    pems = _PEM_CERTIFICATE.findall(_read(path, _CA_BYTES_MAX))
     try:
-        authorities = [Certificate.loadPEM(pem) for pem in _PEM_CERTIFICATE.findall(_read(path, _CA_BYTES_MAX))]
+        authorities = [crypto.load_certificate(crypto.FILETYPE_PEM, pem) for pem in pems]
     except crypto.Error as error:
         raise SetupError(problem) from error
     if not authorities:
@@ -163,10 +162,10 @@ def _read(path: Path, bytes_max: int) -> bytes:
 
 
 def _is_untrusted(error: BaseException | None) -> bool:
-    """Return whether a connection failed because the server's certificate has another issuer or another name."""
+    """Return whether a connection failed because the server's certificate is not valid for it."""
     if isinstance(error, (ResponseFailed, RequestTransmissionFailed)):
         return any(_is_untrusted(each.value) for each in error.reasons)
-    return isinstance(error, VerificationError) or "certificate verify failed" in str(error)
+    return isinstance(error, CertificateRefused)
 
 
 class ManagementApi:
@@ -201,6 +200,9 @@ class ManagementApi:
             if _is_untrusted(error.__cause__):
                 raise SetupError(str(error)) from error
             raise
+        except ValueError as error:  # Twisted connects only to names that IDNA allows
+            remedy = "use an IP address, or a name of letters, digits and hyphens"
+            raise SetupError(f"cannot connect to {self._client.endpoint}: {error}; {remedy}") from error
         if response.status != 200 and response.status not in also:
             problem = f"{response.request_line} returned status {response.status}{_REMEDIES.get(response.status, '')}"
             raise _ERRORS.get(response.status, PlatformUnreachable)(problem, response.status_error().retry_after_s)
