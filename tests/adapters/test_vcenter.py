@@ -7,12 +7,17 @@ from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import fromstring
 
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
 from tests.adapters.management import SWAPPED_UUID, HttpsServer, ManagementCase, Reply
 from tests.tiers import thorough
 from txvbcast.adapters import polling, vcenter
 from txvbcast.adapters.vcenter import KINDS
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.watcher.platforms import management_adapters
 
 USER, PASSWORD = "watch@vsphere.local", "<5ec4e7> & {mö}"
 GOPATH = Path("/usr/share/gocode")
@@ -165,6 +170,20 @@ class MockTests(VCenterCase):
         (self.folder / "new").write_bytes(PASSWORD.encode())
         (self.folder / "new").replace(self.secret_file)
         await self.polled()
+
+    async def test_watchers_check_waits_for_one_timeout_however_many_vms_share_the_session(self) -> None:
+        clock = MemoryReactorClock()  # its connections never complete
+        adapters = management_adapters("vcenter", self.options, ["vm-41", "vm-42", "vm-43"], clock)
+        checking = Deferred.fromCoroutine(adapters.check())
+        self.assertNoResult(checking)
+        clock.advance(100)
+        self.successResultOf(checking)
+        self.assertEqual(clock.getDelayedCalls(), [])
+
+    async def test_watchers_check_fails_only_if_no_vm_is_visible(self) -> None:
+        await management_adapters("vcenter", self.options, ["vm-1", "vm-42"], reactor).check()
+        with self.assertRaisesRegex(CommandError, "check the VM's ID"):
+            await management_adapters("vcenter", self.options, ["vm-1", "vm-2"], reactor).check()
 
     async def test_vm_that_is_registered_again_is_found_again(self) -> None:
         sink = self.start()

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
 
 from txvbcast.adapters.kubevirt import KubeVirt
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Platform
@@ -30,14 +30,22 @@ class GuestAdapters:
     by_guest: Mapping[str, Any]
 
     async def check(self) -> None:
-        """Query a management API once for each guest. The adapters later log a problem that only some guests have.
+        """Query a management API for the guests. The adapters later log a problem that only some guests have.
 
         :raises CommandError: if the set-up lets the watcher see no guest.
         """
         adapters = (each for each in self.by_guest.values() if isinstance(each, ManagementAdapter))
         queries = [Deferred.fromCoroutine(each.setup_problem()) for each in adapters]
-        problems = await gatherResults(queries, consumeErrors=True)
-        if problems and all(problems):
+        problems = []
+        try:
+            for query in queries:
+                problems.append(await query)
+                if not problems[-1]:
+                    return  # vCenter's queries take turns, so a silent one would cost a timeout for each guest
+        finally:
+            for query in reversed(queries):
+                query.addErrback(lambda _: None).cancel()
+        if problems:
             raise CommandError("forbidden", f"cannot watch {self.platform}: {problems[0]}")
 
 

@@ -10,7 +10,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.node.absence.deferrable_changes import cancel
 from txvbcast.watcher.cluster import TIMEOUT_S, WatchedCluster, is_rejection
 
-#: The watcher counts as started after this long, because a host's guests may be waiting for it. It exceeds the time in
+#: The start waits this long for the cluster, because a host's guests may be waiting for it. It exceeds the time in
 #: which a poll of a dead node fails, so that the other nodes' rejection still fails the start.
 START_WAIT_S: Final = TIMEOUT_S + 0.5
 
@@ -22,22 +22,36 @@ async def check_setup(
 
     There is no time limit, because the watcher may start before the guests that run the nodes.
 
-    :param platform_check: fails with :class:`CommandError` if the platform's set-up is wrong.
-    :param on_started: called when the checks have passed or no node is reachable, and after :data:`START_WAIT_S` at the
-        latest. It is not called after a failure.
+    :param platform_check: fails with :class:`CommandError` if the platform's set-up is wrong. It needs a time limit of
+        its own, because a rejection can take longer than :data:`START_WAIT_S`.
+    :param on_started: called when the platform's check has passed, and the cluster's has passed, has found no reachable
+        node or has taken :data:`START_WAIT_S`. It is not called after a failure.
     :raises CommandError: if the set-up is wrong.
     """
-    timer = cluster.clock.callLater(START_WAIT_S, on_started)
+    cluster_wait: Deferred[None] = Deferred()
+    timer = cluster.clock.callLater(START_WAIT_S, cluster_wait.callback, None)
+
+    async def check_cluster() -> bool:
+        is_checked = await _check_if_reachable(cluster, members)
+        if timer.active():
+            timer.cancel()
+            cluster_wait.callback(None)
+        return is_checked
+
+    async def report_start() -> None:
+        await platform_check
+        await cluster_wait
+        on_started()
+
     cluster.poll()
-    checks: list[Deferred[Any]] = [Deferred.fromCoroutine(_check_if_reachable(cluster, members)), platform_check]
+    checks: list[Deferred[Any]] = [Deferred.fromCoroutine(check_cluster()), Deferred.fromCoroutine(report_start())]
     try:
         is_checked, _ = await gatherResults(checks, consumeErrors=True)
     except FirstError as error:
         cancel(timer)
+        for check in checks:
+            check.cancel()
         error.subFailure.raiseException()
-    if timer.active():
-        timer.cancel()
-        on_started()
     if not is_checked:
         await _until(cluster, lambda: bool(cluster.members()) or _rejection(cluster) is not None)
         await _check_if_reachable(cluster, members)
