@@ -13,7 +13,7 @@ from txvbcast.node.databases.extra_snapshots import ExtraSnapshots
 from txvbcast.node.managers.manager_snapshots import FAILURES_MAX
 from txvbcast.node.snapshots.snapshot_merge import DeltaMerger
 from txvbcast.sim.node import ObservedResourceManagers
-from txvbcast.wire.messages import Role
+from txvbcast.wire.messages import Role, Standing
 
 
 class IncrementalSum(Unlisted):
@@ -77,6 +77,11 @@ class InitialStateTests(InitialStateCase):
         self.assertEqual(self.caught_up(4), 1001)
         self.replace_disk(2)
         self.assertEqual(self.caught_up(2), 1001)
+
+    def test_members_whose_disks_were_lost_with_the_quorum_get_the_initial_state(self):
+        self.add()
+        self.lose_quorum_of_disks()
+        self.assertEqual([self.caught_up(node) for node in (2, 3)], [1001, 1001])
 
     def test_snapshot_and_log_of_a_backup_have_the_initial_state(self):
         self.add()
@@ -192,6 +197,55 @@ class InitialStateTests(InitialStateCase):
 
 class IncrementalInitialStateTests(InitialStateTests):
     manager = IncrementalSum
+
+
+class AddedManagerTests(InitialStateCase):
+    """The manager is added to a cluster that already has snapshots."""
+
+    has_second = False
+
+    def setUp(self):
+        super().setUp()
+        self.grow_log(2)
+        self.has_second = True
+
+    def test_initial_state_is_kept_and_saved_at_once(self):
+        for node in (1, 2, 3):
+            self.restart(node)
+        self.add()
+        self.restart(2)  # emptied
+        self.grow_log(2)
+        self.join()
+        self.assertEqual([self.caught_up(node) for node in (1, 2, 3, 4)], [1001] * 4)
+
+    def test_initial_state_can_be_changed_until_the_first_transaction(self):
+        for value in (1000, 5):
+            self.initial[3] = value
+            self.restart(3)
+            self.assertEqual(self.sums[3].value, value)
+
+    def test_node_that_adds_the_manager_late_applies_its_transactions_to_the_initial_state(self):
+        for node in (1, 2):
+            self.restart(node)
+        self.world.crash(3)
+        self.until(lambda: self.driver(1).view.table[3].standing is Standing.FAILED)
+        self.outcome(self.driver(1).submit("second", b"1"))
+        self.world.restart(3)
+        self.assertEqual(self.caught_up(3), 1001)
+
+
+class AddedIncrementalManagerTests(AddedManagerTests):
+    manager = IncrementalSum
+
+    def test_state_without_rows_is_not_taken_for_an_added_manager(self):
+        self.initial.clear()
+        for node in (1, 2, 3):
+            self.restart(node)
+        self.outcome(self.driver(1).submit("second", b"0"))
+        self.grow_log(2)
+        self.initial[3] = 9
+        self.restart(3)
+        self.assertEqual(self.sums[3].value, 0)
 
 
 class EmptyIncrementalManagerTests(InitialStateCase):

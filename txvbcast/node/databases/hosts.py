@@ -56,6 +56,9 @@ class NodeManagers(Protocol):
     def snapshot_problem(self) -> str:
         """The reason why the latest capture failed, or an empty string."""
 
+    def added_since(self, loaded: Loaded) -> list[str]:
+        """Return the application's incremental managers that a snapshot is known to have been taken without."""
+
     def has_state_of(self, loaded: Loaded, name: str) -> bool:
         """Return whether a manager is known to have its state of a snapshot. An incremental one must be restored."""
 

@@ -8,6 +8,8 @@ Otherwise the first snapshot would overwrite the initial data that an operator l
   one disk, and the :class:`.DoubtRecord` does for a snapshot from another.
 * If a kept state may differ from the snapshot's, the record calls that part *outdated*, before anything is applied. It
   is then never restored, whatever the log holds.
+* A manager that was added since the snapshot keeps its state too. An incremental one cannot do so when a snapshot is
+  received, because it reports its rows only once.
 
 Unequal bytes do not prove that an operator has changed a state. A manager that depends on a copy therefore always gets
 it again, with a warning.
@@ -61,7 +63,8 @@ class OwnStates:
         saved = self._record.saved.initial_states if self._record else InitialStates()
         equal, outdated = (set(saved.equal), set(saved.outdated)) if saved.seq == seq else (set(), set())
         own = {name for name, disk in unused.items() if disk == self._disk_id()} | equal | outdated
-        kept = outdated.intersection(managers.with_initial_state)
+        added = set(managers.added_since(loaded))
+        kept = outdated.intersection(managers.with_initial_state) | added
         undecided = set(managers.with_initial_state).intersection(unused) - kept
         for name in sorted(_unaddressed(undecided, later_entries)):
             if name in own:
@@ -80,7 +83,7 @@ class OwnStates:
         for name in sorted(kept):
             log.info("keeping the state with which resource manager {rm} has started", rm=name)
         managers.dumps.kept_states, managers.dumps.outdated_states = kept, kept & outdated
-        self._adopt(loaded, own | equal)
+        self._adopt(loaded, own | equal, added)
         self._save(seq, equal, outdated)
 
     def on_received(self, loaded: Loaded, is_first: bool) -> None:
@@ -93,7 +96,7 @@ class OwnStates:
         names = self._own.intersection(unused_in(loaded), comparable)
         equal = {name for name in sorted(names) if managers.has_state_of(loaded, name)}
         managers.dumps.kept_states, managers.dumps.outdated_states = set(), set()
-        self._adopt(loaded, equal)
+        self._adopt(loaded, equal, set())
         self._save(loaded.prefix.seq, equal, set())
 
     def on_saved(self) -> None:
@@ -102,8 +105,8 @@ class OwnStates:
         dumps.kept_states, dumps.outdated_states = set(), set()
         self._save(0, set(), set())
 
-    def _adopt(self, loaded: Loaded, own: set[str]) -> None:
-        absent = {name for name in self._managers.whole_in_memory if not loaded.parts.get(name)}
+    def _adopt(self, loaded: Loaded, own: set[str], added: set[str]) -> None:
+        absent = added | {name for name in self._managers.whole_in_memory if not loaded.parts.get(name)}
         self._unused = self._unused & absent | unused_in(loaded).keys()
         self._own = self._own & absent | own
 
