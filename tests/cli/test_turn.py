@@ -1,6 +1,8 @@
 """Tests of waiting for a migration's turn and of holding it, on three embedded nodes."""
 
+import math
 import os
+import socket
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -13,7 +15,7 @@ from tests.embedded_case import EmbeddedCase
 from tests.patience import WAIT_S
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.absences import turn
+from txvbcast.cli.absences import quorum_monitor, turn
 from txvbcast.watcher.sources import source_of
 
 
@@ -21,6 +23,7 @@ class TurnTests(EmbeddedCase):
     def setUp(self) -> None:
         super().setUp()
         self.patch(turn, "RESPONSE_S", WAIT_S)
+        self.patience = self.patch(quorum_monitor, "POLLS_WITHOUT_QUORUM_MAX", math.inf)
 
     def api(self, k: int) -> Api:
         return Api(f"http://{self.configs[k - 1].listen.http}")
@@ -47,6 +50,26 @@ class TurnTests(EmbeddedCase):
         await self.until(self.services[1].driver.absences.queued)
         await self.services[1].stopService()
         self.assertIn("waited 5s: ", (await self.assertFailure(waiting, CommandError)).message)
+
+    async def test_queued_guest_stops_waiting_when_the_quorum_is_lost(self) -> None:
+        self.patch(turn, "ROUND_S", WAIT_S)
+        await self.start()
+        await self.services[2].stopService()
+        waiting = self.wait_for_turn(1, 2)
+        await self.until(self.services[0].driver.absences.queued)
+        self.patience.restore()
+        await self.services[1].stopService()
+        self.assertEqual((await self.assertFailure(waiting, CommandError)).kind, "no-quorum")
+
+    async def test_masters_guest_gets_its_turn_although_the_first_address_is_frozen(self) -> None:
+        await self.start()
+        incoming = await self.watcher_announces("migrate_in", 2)
+        frozen = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        nodes = [Api(f"http://127.0.0.1:{frozen.getsockname()[1]}"), self.api(1)]
+        waiting = deferToThread(turn.wait_for_turn, nodes, "1", WAIT_S)
+        await self.until(lambda: any(each.driver.absences.queued() for each in self.services))
+        self.services[0].driver.absences.end(incoming, "done")
+        self.assertIsNotNone(await waiting)
 
     async def test_turn_is_held_while_the_source_reports_the_migration(self) -> None:
         await self.start()

@@ -6,22 +6,23 @@ that time, or the whole migration if that watcher is down, and expires if its pr
 """
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
-from txvbcast.admin_client.status_fields import complete
+from txvbcast.cli.absences.quorum_monitor import POLL_INTERVAL_S, QuorumMonitor, advertised, distinct, is_transient
 from txvbcast.cli.session import to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.node.absence.absence_key import AbsenceKey
 from txvbcast.node.absence.policy import VMOTION
+from txvbcast.runtime.threads import call_in_thread
 from txvbcast.watcher.sources import is_watcher
 from txvbcast.wire.levels import PROXY_TURNS_LEVEL
-from txvbcast.wire.status import MemberStatus, NodeStatus
 
 SOURCE: Final = "libvirt-hook"
 #: The time for which the turn is held unless the source's watcher reports the migration. It covers the start of QEMU on
@@ -31,7 +32,6 @@ HOLD_S: Final = 20.0
 ROUND_S: Final = 10.0
 #: The time that a node gets to respond, in addition to any wait in its queue.
 RESPONSE_S: Final = 2.0
-POLL_INTERVAL_S: Final = 0.25
 
 _ANNOUNCEMENT: Final = {
     "kind": "migrate_in",
@@ -59,79 +59,34 @@ def wait_for_turn(given: Sequence[Api], name: str, wait_s: float) -> Turn | None
     """Wait until a member may be migrated. Return None if it is down, so that its migration takes nothing away.
 
     :param name: the member's name or ID.
-    :raises CommandError: if the turn does not come within ``wait_s``, no node responds, or a node rejects the request.
+    :raises CommandError: if the turn does not come within ``wait_s``, the cluster has no quorum, no node responds, or a
+        node rejects the request.
     """
-    until_s, nodes, reason = time.monotonic() + wait_s, list(given), "the cluster did not confirm it"
+    until_s, reason = time.monotonic() + wait_s, "the cluster did not confirm it"
+    monitor = QuorumMonitor(given, name, RESPONSE_S)
     while (left_s := until_s - time.monotonic()) > 0:
-        api, status, member = _choose_node(nodes, name)
-        if _has_quorum(status):
-            if member["standing"] == "failed" or (member["standing"] == "inactive" and not member["linked"]):
-                return None
-            if status["level"] < PROXY_TURNS_LEVEL:
-                raise CommandError(
-                    "unsafe", "migrations take no turns until all nodes are upgraded", code=ExitCode.REFUSED
-                )
+        api, status, member = monitor.choose_node()
+        if member["standing"] == "failed" or (member["standing"] == "inactive" and not member["linked"]):
+            return None
+        if status["level"] < PROXY_TURNS_LEVEL:
+            raise CommandError("unsafe", "migrations take no turns until all nodes are upgraded", code=ExitCode.REFUSED)
         round_s = min(left_s, ROUND_S)
         body = {**_ANNOUNCEMENT, "member": member["node_id"], "wait_ms": max(to_ms(round_s), 1)}
+        request = call_in_thread(partial(api.send, "POST", "/v1/inactive", body=body, wait_s=round_s + RESPONSE_S))
+        monitor.wait_for(request)  # if this raises, the hook's exit closes the connection, which withdraws the request
         try:
-            response = api.send("POST", "/v1/inactive", body=body, wait_s=round_s + RESPONSE_S).to_json()
+            response = request.result().to_json()
         except CommandError as failed:
-            if not _is_transient(failed):
+            if not is_transient(failed):
                 raise
             response = {"unsafe": failed.message}
         if "key" in response:
-            others = _advertised(api, [each for each in status["members"] if each is not member])
-            return Turn(str(response["key"]), _distinct([api, *others]))
+            others = advertised(api, [each for each in status["members"] if each is not member])
+            return Turn(str(response["key"]), distinct([api, *others]))
         reason = str(response.get("unsafe") or reason)
         if response.get("ended") or response.get("indispensable"):
             raise CommandError("unsafe", reason, code=ExitCode.REFUSED)
-        time.sleep(POLL_INTERVAL_S)
     raise CommandError("unsafe", f"waited {format_duration(wait_s)}: {reason}", code=ExitCode.REFUSED)
-
-
-def _choose_node(nodes: list[Api], name: str) -> tuple[Api, NodeStatus, MemberStatus]:
-    """Return a node with its status and the member's row: if possible, another member's node that has a quorum.
-
-    :param nodes: the known nodes. Those that the member lists reveal are added, and the chosen one moves to the front.
-    """
-    found, failures = [], []
-    for api in nodes:
-        try:
-            status = complete(api.get("/v1/status", wait_s=RESPONSE_S).to_json())
-        except CommandError as failed:
-            failures.append(failed)
-            continue
-        member = next((each for each in status["members"] if name in (each["name"], str(each["node_id"]))), None)
-        if member is None:
-            failures.append(CommandError("not-found", f"the cluster at {api.url} has no member {name!r}"))
-            continue
-        found.append((api, status, member))
-        nodes[:] = _distinct([*nodes, *_advertised(api, status["members"])])
-        if _has_quorum(status) and status["node_id"] != member["node_id"]:
-            break
-    if not found:
-        raise min(failures, key=_is_transient)
-    best = max(reversed(found), key=lambda each: _has_quorum(each[1]))
-    nodes[:] = _distinct([best[0], *nodes])
-    return best
-
-
-def _advertised(api: Api, members: Sequence[MemberStatus]) -> Iterator[Api]:
-    for member in members:
-        with suppress(ValueError):  # the member has not reported a usable address
-            yield api.for_address(member["http"] or "")
-
-
-def _has_quorum(status: NodeStatus) -> bool:
-    return status["master"] is not None and status["quorum"]["ok"]
-
-
-def _is_transient(failed: CommandError) -> bool:
-    return failed.code in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN)
-
-
-def _distinct(nodes: Sequence[Api]) -> list[Api]:
-    return list({api.url: api for api in nodes}.values())
 
 
 def pass_to_watcher(turn: Turn) -> None:
