@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -34,6 +35,17 @@ DISPATCHER = """\
 #!/bin/sh
 FSFREEZE_D=$(dirname -- "$0")/fsfreeze-hook.d
 for each in "$FSFREEZE_D"/*; do "$each" "$@"; done
+"""
+#: The script of 0.13.0.
+SILENT_SCRIPT = """\
+#!/bin/sh
+# Written by 'vbcast platform setup'. Remove it only with 'vbcast platform setup --undo':
+# the QEMU guest agent fails every backup if its configured hook is missing.
+case "$1" in
+    freeze | thaw | freezeFail) [ -x {program} ] && {program} hook "$1" ;;
+    check) {program} hook "$@" ;;
+esac
+exit 0
 """
 
 
@@ -300,9 +312,9 @@ class SetupTests(PlatformCase):
         put(self.machine, SCRIPT, HookScript(str(program), account=4242).text)
         put(self.machine, "/opt/it's here/vbcast", '#!/bin/sh\necho "$VBCAST_NODE_USER: $*"; exit 1\n')
         run = [self.machine.path(SCRIPT), "freezeFail"]
-        self.assertEqual(subprocess.check_output(run), b"4242: hook freezeFail\n")
+        self.assertEqual(subprocess.check_output(run, stderr=subprocess.DEVNULL), b"4242: hook freezeFail\n")
         program.unlink()
-        self.assertEqual(subprocess.check_output(run), b"")
+        self.assertEqual(subprocess.check_output(run, stderr=subprocess.DEVNULL), b"")
         self.assert_backups_need(RUN_SETUP)
         self.set_up()
         self.assertIn(str(Path(sys.executable).with_name("vbcast")), self.machine.read(SCRIPT))
@@ -334,6 +346,13 @@ class EvidenceTests(PlatformCase):
         found = self.backups(os.geteuid())
         self.assertEqual(found.announced, "no")
         self.assertIn("does not reach the node (vbcast hook: no node is running", found.remedy)
+
+    def test_silent_script_of_an_earlier_version_is_still_tested_and_gets_replaced(self) -> None:
+        put(self.machine, SCRIPT, HookScript(own_program(), os.geteuid()).outdated_text)
+        self.assertIn("does not reach the node", self.backups(os.geteuid()).remedy)
+        put(self.machine, SCRIPT, SILENT_SCRIPT.format(program=shlex.quote(own_program())))
+        self.assertEqual((self.pauses()["backups"].announced, self.pauses()["backups"].remedy), ("yes", RUN_SETUP))
+        self.assertEqual((self.set_up(), self.pauses()["backups"].remedy), ([f"write {SCRIPT}"], ""))
 
     def test_hook_that_runs_as_a_third_user_does_not_count(self) -> None:
         put(self.machine, SCRIPT, HookScript("/bin/true", owner=4243, account=4242).text)

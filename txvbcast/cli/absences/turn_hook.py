@@ -15,7 +15,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
-from txvbcast.cli.absences.hook_script import REFUSED_STATUS, domain_xml, install_script, warn
+from txvbcast.cli.absences.hook_script import domain_xml, install_script, warn
 from txvbcast.cli.absences.installation import own_program
 from txvbcast.cli.absences.turn import Turn, pass_to_watcher, wait_for_turn
 from txvbcast.cli.connection.failover import apis
@@ -25,14 +25,11 @@ from txvbcast.config.units import format_duration
 SETTINGS_AT: Final = "/etc/txvbcast-watch/libvirt.env"
 INSTALL_AT: Final = "/etc/libvirt/hooks/qemu.d/vbcast-turn"
 
-_MARK: Final = "vbcast hook libvirt-turn --install"
-_SCRIPT: Final = f"""\
-#!/bin/sh
-# Written by: {_MARK}
-# libvirt runs this for every guest and waits. Arguments: GUEST OPERATION SUBOPERATION EXTRA; domain XML on stdin.
-[ "$2 $3" = "migrate begin" ] || exit 0
-{{command}} -- "$@" >/dev/null
-[ "$?" -ne {REFUSED_STATUS} ]
+_BEFORE: Final = '[ "$2 $3" = "migrate begin" ] || exit 0\n'
+_ON_FAILURE: Final = """\
+# A guest is nobody's member if the settings have neither its name nor its UUID.
+uuid=$(sed -n 's|.*<uuid>\\(.*\\)</uuid>.*|\\1|p')
+[ -z "$uuid" ] || grep -qiwF -e "$1" -e "$uuid" {settings} || [ $? -ne 1 ] || rejects=false
 """
 
 
@@ -66,16 +63,15 @@ def libvirt_turn(
     """Act as libvirt's QEMU hook: make an incoming migration of a member's guest wait for its turn.
 
     Install it on each hypervisor that runs vbcast watch libvirt. It takes the guests, the nodes and the credentials
-    from the watcher's settings. If the turn does not come or the cluster is unreachable, the guest passes, unless
+    from the watcher's settings. If the turn does not come or the cluster has no quorum, the guest passes, unless
     --veto is given. Errors go to stderr and syslog.
     """
     if install:
         _load_settings(settings)
         _nodes()  # a wrong setting must show now, because the hook would let every guest pass
         options = ["--settings", str(settings.absolute()), "--wait", format_duration(wait)]
-        options += ["--veto", "--veto-status", str(REFUSED_STATUS)] if veto else []
-        script = _SCRIPT.format(command=shlex.join([own_program(), "hook", "libvirt-turn", *options]))
-        message = install_script(path, script, _MARK)
+        on_failure = _ON_FAILURE.format(settings=shlex.quote(str(settings.absolute())))
+        message = install_script(path, "libvirt-turn", options, veto, _BEFORE, on_failure)
         click.echo(json.dumps({"path": str(path)}) if as_json else message)
         return ExitCode.DONE
     if len(arguments) != 4:

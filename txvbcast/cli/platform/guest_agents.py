@@ -79,11 +79,12 @@ def cloud_script(machine: Machine, platform: Platform) -> str:
 
 
 def script_advice(machine: Machine, platform: Platform, path: str) -> str:
-    """Return what to do if a working script may wait too long or runs a user's files as root, or an empty string."""
+    """Return what to do if a working script is outdated, may wait too long or runs a user's files as root."""
     text, limit = machine.read(path), LIMITS.get(platform)
     lacks_limit = limit is not None and not re.search(f"{LIMIT_VARIABLE}|--limit", text)
     if script := HookScript.parse(text):
-        return RUN_SETUP if lacks_limit or script.owner != owner_of(script.program) else ""
+        is_outdated = text == script.outdated_text
+        return RUN_SETUP if is_outdated or lacks_limit or script.owner != owner_of(script.program) else ""
     return f"set {LIMIT_VARIABLE}={limit} for 'vbcast hook' in {path}" if lacks_limit else ""
 
 

@@ -58,8 +58,8 @@ def check_hook(machine: Machine, path: str, nodes: Mapping[str, int], has_run: b
         return HookCheck(remedy=f"set {ACCOUNT_VARIABLE}={user_name(min(strangers))} for 'vbcast hook' in {path}")
     if strangers - {script.account, script.owner}:
         return HookCheck(remedy=RUN_SETUP)
-    # An edited or older script may announce or have other effects, and an image may name any program.
-    is_known = text == script.text and (machine.is_live or script.program == own_program())
+    # An edited or unknown script may announce or have other effects, and an image may name any program.
+    is_known = text in (script.text, script.outdated_text) and (machine.is_live or script.program == own_program())
     can_run = bool(nodes) and is_known and os.geteuid() in (0, script.owner)
     if can_run:
         problem = _run(script, nodes)
