@@ -110,7 +110,7 @@ def _build(build_dir: Path, package: str) -> Path:
         path = _only(unpacked, f"**/{name}.ko*")
         content = path.read_bytes()
         files[f"modules/{name}.ko"] = lzma.decompress(content) if path.suffix == ".xz" else content
-    (built / "initramfs").write_bytes(gzip.compress(_archive(_FOLDERS, files), compresslevel=1))
+    (built / "initramfs").write_bytes(gzip.compress(cpio_archive(_FOLDERS, files), compresslevel=1))
     return built
 
 
@@ -121,7 +121,7 @@ def _only(folder: Path, pattern: str) -> Path:
     return found[0]
 
 
-def _archive(folders: Iterable[str], files: Mapping[str, bytes]) -> bytes:
+def cpio_archive(folders: Iterable[str], files: Mapping[str, bytes]) -> bytes:
     """Build an initramfs in cpio's "newc" format, with every entry executable."""
     entries = [(name, stat.S_IFDIR | 0o755, b"") for name in folders]
     entries += [(name, stat.S_IFREG | 0o755, content) for name, content in files.items()]
