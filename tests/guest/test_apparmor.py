@@ -92,7 +92,8 @@ class AppArmorTests(unittest.SynchronousTestCase):
     def boot(self) -> str:
         folders = sorted({str(parent)[1:] for name in self.files for parent in Path(name).parents[:-1]})
         added = cpio_archive(folders, {name[1:]: content for name, content in self.files.items()})
-        (initramfs := self.folder / "initramfs").write_bytes(self.guest.initramfs.read_bytes() + gzip.compress(added, 1))
+        initramfs = self.folder / "initramfs"
+        initramfs.write_bytes(self.guest.initramfs.read_bytes() + gzip.compress(added, 1))
         command = ["qemu-system-x86_64", "-m", "256", "-nic", "none", "-display", "none", "-serial", "stdio"]
         command += ["-no-reboot", "-kernel", str(self.guest.kernel), "-initrd", str(initramfs)]
         command += ["-append", "console=ttyS0 quiet panic=-1"]
