@@ -72,8 +72,11 @@ class AppArmorTests(unittest.SynchronousTestCase):
         unpacked = self.folder / "unpacked"
         for package in self.folder.glob("*.deb"):
             subprocess.run(["dpkg-deb", "--extract", package, unpacked], check=True)
-        for path in filter(Path.is_file, unpacked.glob("etc/apparmor.d/**")):
-            self.files[f"/{path.relative_to(unpacked)}"] = path.read_bytes()
+        for path in unpacked.glob("etc/apparmor.d/**"):
+            if path.is_file():
+                self.files[f"/{path.relative_to(unpacked)}"] = path.read_bytes()
+            else:  # the profile includes directories that are empty
+                self.files[f"/{path.relative_to(unpacked)}/.keep"] = b""
         self.files["/etc/apparmor.d/local/usr.sbin.libvirtd"] = b""
         self.add_program(next(unpacked.glob("**/sbin/apparmor_parser")), "/usr/sbin/apparmor_parser")
 
