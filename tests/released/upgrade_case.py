@@ -55,12 +55,18 @@ def write_to(rm, k):
 
 
 class UpgradeCase(unittest.SynchronousTestCase):
-    """Starts the cluster. A test changes its versions inside :meth:`busy`."""
+    """Starts the cluster. A test changes its versions inside :meth:`busy`.
+
+    :cvar spare_nodes: the number of further nodes for which ports are claimed.
+    """
+
+    spare_nodes = 0
+    settings = SETTINGS
 
     def setUp(self):
         self.released = tree_of(LAST_RELEASE)
         self.directory = Path(self.mktemp()).absolute()
-        self.base_port, claim = claim_base_port(len(NODES))
+        self.base_port, claim = claim_base_port(len(NODES) + self.spare_nodes)
         self.addCleanup(claim.close)
         self.machines = []
         self.hosts = {k: self.add_machine(f"host{k}", VBCAST_NODE=self.address(k)) for k in NODES}
@@ -84,14 +90,18 @@ class UpgradeCase(unittest.SynchronousTestCase):
         return host
 
     def set_up_host(self, k):
-        host, config = self.hosts[k], self.config(k)
+        self.install_managers(k)
+        settings = self.settings.replace("DATABASE", str(self.hosts[k].directory / "ledger.db"))
+        self.config(k).write_text(self.config(k).read_text() + settings)
+
+    def install_managers(self, k):
+        host = self.hosts[k]
         (plugins := host.directory / "twisted/plugins").mkdir(parents=True)
         shutil.copy(HERE / "ledger_plugin.py", plugins)
         shutil.copy(HERE / "journal_plugin.py", plugins)
         shutil.copy(HERE / "instance_program.py", host.directory)
         with closing(apsw.Connection(str(host.directory / "ledger.db"))) as database:
             database.execute("CREATE TABLE entries (number INTEGER PRIMARY KEY, name TEXT)")
-        config.write_text(config.read_text() + SETTINGS.replace("DATABASE", str(host.directory / "ledger.db")))
 
     def config(self, k):
         return self.directory / f"cluster/node{k}.yaml"
@@ -105,8 +115,8 @@ class UpgradeCase(unittest.SynchronousTestCase):
             "node", "python", "-m", "twisted", "--log-format=text", "vbcast", "--config", self.config(k)
         )
 
-    def start_instances(self, k):
-        nodes = ",".join(self.address(each, 1) for each in sorted(NODES, key=lambda each: each != k))
+    def start_instances(self, k, node_ids=None):
+        nodes = ",".join(self.address(each, 1) for each in sorted(node_ids or self.hosts, key=lambda each: each != k))
         self.hosts[k].start("instances", "python", HERE / "instance_program.py", self.admin, ",".join(EXTERNAL), nodes)
 
     def level(self):
@@ -159,19 +169,19 @@ class UpgradeCase(unittest.SynchronousTestCase):
             acknowledged = {each.request_id for each in writes if each.kind == COMMITTED}
             unknown = {each.request_id for each in writes if each.kind == UNKNOWN}
             last = self.write_last(rm)
-            first, *others = (self.contents(k, rm) for k in NODES)
+            first, *others = (self.contents(k, rm) for k in self.hosts)
             self.assertEqual(others, [first] * len(others), rm)
             self.assertEqual(sorted(each for each in first if each not in unknown), sorted({*acknowledged, last}), rm)
             self.assertEqual(len(first), len(set(first)), rm)
         seqs = {each.request_id: each.facts["seq"] for each in self.load.committed() if each.rm == "kv"}
-        for k in NODES:  # a key that was written again would have a later version
+        for k in self.hosts:  # a key that was written again would have a later version
             self.assertEqual(seqs.items() - self.versions(k).items(), set())
 
     def write_last(self, rm):
         """Commit one more write, wait until every copy has it, and return its request ID."""
         last = write_to(rm, 1)
         self.apis[1].send("POST", "/v1/tx", body={**json.loads(last.body()), "timeout_ms": 60_000}, wait_s=WAIT_S)
-        self.wait_until(f"{rm} has caught up", lambda: all(last.request_id in self.contents(k, rm) for k in NODES))
+        self.wait_until(f"{rm} has caught up", lambda: all(last.request_id in self.contents(k, rm) for k in self.hosts))
         return last.request_id
 
     def versions(self, k):

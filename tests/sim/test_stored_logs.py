@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.sim.mutants import MUTANTS, PROFILES
 from tests.simulation.checks.levels import LevelCheck
 from tests.simulation.faults.injection import UPGRADE_FAULTS
-from tests.simulation.machines.stored_logs import LEASE, LEASE_TTL_S, STORED_LEVELS, stored_log
+from tests.simulation.machines.stored_logs import LEASE, LEASE_TTL_S, MIXED_LEVEL, STORED_LEVELS, stored_log
 from tests.simulation.options import Options
 from tests.simulation.swarm import Swarm
 from tests.simulation.world import World
@@ -91,7 +91,7 @@ class StoredLogTests(StoredLogCase):
 
     def test_seeds_draw_every_level_and_every_fault_of_an_upgrade(self):
         drawn = [Options.draw(seed) for seed in range(1000)]
-        self.assertEqual({each.upgraded for each in drawn}, {0, *STORED_LEVELS})
+        self.assertEqual({each.upgraded for each in drawn}, {0, MIXED_LEVEL, *STORED_LEVELS})
         self.assertEqual({each.upgrade_fault for each in drawn}, {"", *UPGRADE_FAULTS})
 
     @extended

@@ -20,7 +20,7 @@ from tests.simulation.faults.unhealthy_members import OCCASIONS
 from tests.simulation.machines import capacities
 from tests.simulation.machines.databases import DatabaseOptions
 from tests.simulation.machines.scarcity import Scarcity
-from tests.simulation.machines.stored_logs import STORED_LEVELS
+from tests.simulation.machines.stored_logs import MIXED_LEVEL, STORED_LEVELS
 from txvbcast.config import (
     HEARTBEAT_PRESETS,
     STATE_BYTES,
@@ -75,6 +75,8 @@ BAD_READS_SHARE = 0.4
 OPERATORS_SHARE = 0.4
 #: The fraction of runs with passing faults in which the cluster also recovers with gaps in its log.
 RECOVERIES_SHARE = 0.3
+#: The fraction of runs with passing faults in which members hold the feature level.
+LEVEL_HOLDS_SHARE = 0.1
 #: The largest cluster with lasting faults and scarce resources. Such runs are long.
 SCARCE_NODES_MAX = 5
 #: The log between two snapshots, and the shorter retention, in a run with thin links. Its writes are large.
@@ -152,6 +154,7 @@ class Options:
     :ivar bad_reads: whether those of :mod:`.bad_reads` are.
     :ivar operators: whether the commands of :mod:`.operators` are.
     :ivar recoveries: the kinds of the :mod:`.recoveries` that are added to ``faults``.
+    :ivar level_holds: whether members have the holds of :mod:`.level_holds`.
     :ivar final_restart: whether all nodes are restarted after the cluster has recovered, for invariant 60.
     :ivar copies: the options of :mod:`~tests.simulation.copies`, if its workload and faults are added to ``faults``.
     """
@@ -211,6 +214,7 @@ class Options:
     bad_reads: bool = False
     operators: bool = False
     recoveries: tuple[str, ...] = ()
+    level_holds: bool = False
     final_restart: bool = False
     copies: CopyOptions | None = None
 
@@ -329,6 +333,8 @@ class Options:
         options = attrs.evolve(options, full_disks=full_disks, bad_reads=bad_reads, operators=operators)
         if (recoveries := Random(f"recoveries {seed} {soak}")).random() < RECOVERIES_SHARE:
             options = attrs.evolve(options, recoveries=Recoveries.draw_kinds(recoveries))
+        if (holds := Random(f"holds of the level of {seed} {soak}")).random() < LEVEL_HOLDS_SHARE:
+            options = attrs.evolve(options, level_holds=True, upgraded=self.upgraded or holds.choice((0, MIXED_LEVEL)))
         if self.upgraded:
             options = attrs.evolve(options, upgrade_fault=Random(f"upgrade {seed}").choice(("", *UPGRADE_FAULTS)))
         if not soak and (scarce := Random(f"scarcity {seed}")).random() < SCARCE_PASSING_SHARE:

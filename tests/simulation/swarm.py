@@ -22,6 +22,7 @@ from tests.simulation.faults.chosen_masters import REINSTATEMENT, ChosenMasters
 from tests.simulation.faults.full_disks import FullDisks
 from tests.simulation.faults.injection import FaultInjector, disk_failed
 from tests.simulation.faults.lasting_faults import LastingFaults
+from tests.simulation.faults.level_holds import LevelHolds
 from tests.simulation.faults.member_reverts import MemberReverts
 from tests.simulation.faults.platform_operations import PlatformOperations
 from tests.simulation.faults.recoveries import Recoveries
@@ -212,6 +213,7 @@ class Swarm:
             observers=(
                 _KvLimits(options),
                 *((_WallClock(),) if options.recoveries or options.reverts else ()),
+                *((LevelHolds(Random(f"holds {self.seed}"), options.seconds),) if options.level_holds else ()),
                 *observers,
             ),
             vote_delay=self._vote_delay if options.vote_s else None,

@@ -61,6 +61,7 @@ LATER_FIELDS = {
     "Hello.absences",
     "Hello.cluster_level",
     "Hello.has_database",
+    "Hello.hold_level",
     "Inactive.continues",
     "Inactive.fault",
     "Inactive.owner",

@@ -10,6 +10,7 @@ import secrets
 import socket
 from typing import Any, Final
 
+from msgspec import UNSET
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
@@ -57,6 +58,7 @@ class QuorumProbe:
             disk_id=NEW_DISK + secrets.token_hex(16),
             start=1 + secrets.randbelow(INT64_MAX),
             witness=config.protocol.witness,
+            hold_level=config.protocol.hold_level or UNSET,
         )
         self._nonce = secrets.randbelow(INT64_MAX)
         self._result: Deferred[int | None] = Deferred()

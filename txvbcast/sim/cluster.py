@@ -46,6 +46,7 @@ class Cluster:
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar stalled_disks: the nodes whose disk completes no operation.
     :ivar leases_config: the lease settings of the nodes that start from now on.
+    :ivar hold_levels: the ``hold_level`` with which a node starts from now on, by node ID.
     :ivar dedup_limits: the limits of the deduplication tables. Set them before any node starts, as in an observer's
         ``on_world``.
     :ivar began_unix_s: the wall-clock time at virtual time 0. The default is too early for a recovery to use it.
@@ -100,6 +101,7 @@ class Cluster:
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.stalled_disks: set[int] = set()
         self.leases_config = LeasesConfig()
+        self.hold_levels: dict[int, int | None] = {}
         self.dedup_limits = DEDUP_LIMITS
         self.exemptions: Counter[str] = Counter()
         self.checks_due: Counter[str] = Counter()
@@ -140,7 +142,8 @@ class Cluster:
     def config_of(self, node_id: int) -> ProtocolConfig:
         """Return a node's configuration. Its member list does not reflect later membership changes."""
         members = self._joined.get(node_id, self.config.members)
-        return attrs.evolve(self.config, node_id=node_id, members=members, witness=node_id in self.witnesses)
+        witness, hold_level = node_id in self.witnesses, self.hold_levels.get(node_id, self.config.hold_level)
+        return attrs.evolve(self.config, node_id=node_id, members=members, witness=witness, hold_level=hold_level)
 
     def next_incarnation(self) -> int:
         """Return a unique, increasing number for a node process that is starting."""

@@ -1,4 +1,7 @@
-"""Invariant 64: no transaction enters a log below the minimum feature level, and every bootstrap reaches that level."""
+"""Invariant 64: no transaction enters a log below the minimum feature level, and every bootstrap reaches that level.
+
+The level never falls, and only an operator's recovery raises it above a member's ``hold_level``.
+"""
 
 from collections.abc import Mapping
 
@@ -7,7 +10,7 @@ from txvbcast.core.base.effects import Apply, Send
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.store.entry_lists import last_seq
-from txvbcast.wire.messages import LEVEL_MIN, Forward, Propose
+from txvbcast.wire.messages import LEVEL_MIN, Entry, Forward, MembersEntry, Propose
 
 
 class LevelCheck(Check):
@@ -29,9 +32,21 @@ class LevelCheck(Check):
         entry, members = apply.entry, self.facts.members
         if entry.seq <= max(last_seq(self.facts.log), len(self.world.stored_log)):
             return
+        if entry.members:
+            self._check_change(entry, entry.members)
         if entry.members and entry.members.founding:
             members = members.after(entry)
         elif entry.flight is None:
             return
         if members.level < LEVEL_MIN:
             raise Violation(f"invariant 64: the log is at feature level {members.level} after {entry}")
+
+    def _check_change(self, entry: Entry, change: MembersEntry) -> None:
+        before, after = self.facts.members.level, self.facts.members.after(entry)
+        if after.level < before:
+            raise Violation(f"invariant 64: the feature level falls from {before} to {after.level} at {entry}")
+        if change.founding and self.world.given_up:
+            return
+        for node_id in after.standings:
+            if max(before, LEVEL_MIN) <= (hold := self.world.hold_levels.get(node_id) or 0) < after.level:
+                raise Violation(f"invariant 64: node {node_id} holds feature level {hold}, which rises at {entry}")

@@ -23,6 +23,8 @@ from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 
 #: The feature levels at which releases have written logs, apart from the current one.
 STORED_LEVELS = (1, 7, 10, 11, 12, 13, 14, 15)
+#: The level of a log that 0.13.0 has bootstrapped during an upgrade. The rows of the other members have the next one.
+MIXED_LEVEL = 17
 EPOCH = epochs.pair(1, 1)
 LEASE, LEASE_TTL_S = 1 << 36, 3
 #: The mode, the resource manager, the request ID and the payload of each transaction in a log above level 1.
@@ -48,7 +50,8 @@ def stored_log(level: int, members: Sequence[MemberConfig], witnesses: Collectio
     def row(member: MemberConfig) -> m.MemberRow:
         node_id, peer = member.id, str(member.peer)
         role = m.Role.WITNESS if node_id in witnesses else m.Role.MEMBER
-        state = node_id, f"{m.NEW_DISK}{node_id}", True, m.Standing.NORMAL, 1, 0, level
+        is_upgraded = level == MIXED_LEVEL and node_id != 1
+        state = node_id, f"{m.NEW_DISK}{node_id}", True, m.Standing.NORMAL, 1, 0, level + is_upgraded
         return m.MemberRow(*state, member.name, peer, role, UNSET if is_first_release else m.Addresses(peer))
 
     present = "every member is there" if is_first_release else "all members are present"

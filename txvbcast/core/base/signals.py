@@ -61,6 +61,10 @@ class PeersOutdated(msgspec.Struct, frozen=True):
     peers: tuple[int, ...]
 
 
+class HoldChanged(msgspec.Struct, frozen=True):
+    """A reload has changed ``hold_level``, which the peers learn only from the Hello of a new link."""
+
+
 class IncarnationKept(msgspec.Struct, frozen=True):
     """This node's newly assigned incarnation number has been written to disk."""
 
@@ -84,6 +88,6 @@ class PeerChanged(msgspec.Struct, frozen=True):
 
 Signal = Union[
     ClaimWon, TermBegun, TermOpened, TermContinues, TermEnded, HandedOver, Advanced, SnapshotInstalled,
-    MembersChanged, PeersOutdated, IncarnationKept,
+    MembersChanged, PeersOutdated, HoldChanged, IncarnationKept,
     OwnStandingChanged, PeerChanged,
 ]  # fmt: skip

@@ -14,6 +14,7 @@ from txvbcast.core.base.inputs import MemberChangeRequested
 from txvbcast.core.base.journal import Journal
 from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable, is_quorum
 from txvbcast.core.disks.disk_identity import DiskRegistry
+from txvbcast.core.disks.level_rules import evened_levels
 from txvbcast.core.elections.election import Election
 from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.wire.levels import MEMBERS_LEVEL
@@ -108,7 +109,13 @@ class Reconfiguration:
         A master that is busy with another change ignores the request, which the sender will repeat.
         """
         term, table = self.election.mastership.term, self.journal.table
-        if term is None or not term.opened or term.blocked_reason or self.journal.open_standings:
+        if (
+            term is None
+            or not term.opened
+            or term.blocked_reason
+            or self.journal.open_standings
+            or evened_levels(table)
+        ):
             self.context.reach(CoverageProbe.MEMBER_CHANGE_HAS_TO_WAIT)
             return
         if is_fulfilled(change, table):
