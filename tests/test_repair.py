@@ -17,11 +17,14 @@ from tests.store.test_corrupt_files import contents
 from tests.tiers import extended
 from txvbcast import Service, assembly
 from txvbcast.config import Config
+from txvbcast.core.base.inputs import Identity
 from txvbcast.core.disks.newer_logs import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
+from txvbcast.node.driver import Driver
 from txvbcast.store import corrupt_files, database, quarantine, segments
 from txvbcast.store.sqlite import inspect
+from txvbcast.wire.messages import LEVEL
 
 
 def lose_database(data_dir: Path) -> None:
@@ -118,6 +121,24 @@ class RepairedTests(RepairCase):
         lose_database(await self.stop(3))
         self.restart(3)
         await self.assert_repaired(3)
+
+    async def test_node_holds_the_feature_level_while_it_looks_for_a_master(self) -> None:
+        config = self.configs[2]
+        self.configs[2] = attrs.evolve(config, protocol=attrs.evolve(config.protocol, hold_level=LEVEL - 1))
+        await self.start_with_data()
+        lose_database(await self.stop(3))
+        stated = []
+        peer_up = Driver.peer_up
+
+        def record(driver: Driver, peer: int, identity: Identity, *args: Any, **kwargs: Any) -> None:
+            stated.extend([identity.hold_level] if peer == 3 else [])
+            peer_up(driver, peer, identity, *args, **kwargs)
+
+        self.patch(Driver, "peer_up", record)
+        self.restart(3)
+        await self.assert_repaired(3)
+        self.assertEqual(set(stated), {LEVEL - 1})
+        self.assertEqual({service.status()["level"] for service in self.services}, {LEVEL - 1})
 
     async def test_resource_manager_sees_nothing_of_a_corrupt_log(self) -> None:
         await self.start_with_data()

@@ -20,14 +20,16 @@ from tests.net.samples import members as peers
 from tests.store.samples import absence
 from tests.tiers import extended
 from txvbcast.adapters.pause import Clocks
-from txvbcast.cli.diagnostics import doctor
+from txvbcast.cli.diagnostics import doctor, hold_checks
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.diagnostics.security_checks import RECENT_MS
 from txvbcast.core.node_states.estimator import PAST_MIN
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.net.link_admission import too_old
+from txvbcast.wire import levels
 from txvbcast.wire.hello import check_hello
 from txvbcast.wire.levels import MEMBERS_LEVEL
+from txvbcast.wire.messages import LEVEL, LEVEL_MIN
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.
 STAT = "cpu  100 0 100 700 0 0 0 {stolen} 50 0\ncpu0 1 2 3\n"
@@ -790,6 +792,31 @@ class VersionTests(DoctorCase):
     async def test_member_that_has_not_reported_its_settings_is_left_out_of_the_comparison(self) -> None:
         self.change_status(settings={"compared": [1, 3], "differences": []})
         await self.expect(OK, "settings", "no difference in the cluster-wide settings of nodes 1, 3")
+
+
+class LevelHoldTests(DoctorCase):
+    def hold(self, level: int, *holds: int | None) -> None:
+        members = [
+            {**each, "hold_level": hold} for each, hold in zip(self.node.status()["members"], holds, strict=True)
+        ]
+        self.change_status(level=level, members=members)
+
+    async def test_hold_is_a_warning_that_names_its_members_and_the_withheld_features(self) -> None:
+        self.hold(17, 17, None, 17)
+        await self.expect(WARNING, "feature level", "17 on node1, node3 withholds", "user's certificates", "reload")
+        self.assertNotIn("0.13.0", (await self.findings())["feature level"].detail)
+
+    async def test_hold_below_the_level_is_reported_as_ignored(self) -> None:
+        self.hold(LEVEL, None, LEVEL - 1, None)
+        await self.expect(OK, "feature level", "on node2 is too low to have an effect")
+
+    async def test_hold_at_the_level_of_this_version_withholds_nothing(self) -> None:
+        self.hold(LEVEL, None, LEVEL, None)
+        await self.expect(OK, "feature level", "withholds nothing")
+
+    def test_each_level_that_can_be_withheld_has_its_features_listed(self) -> None:
+        self.assertEqual(list(hold_checks.FEATURES), list(range(LEVEL_MIN + 1, LEVEL + 1)))
+        self.assertEqual(len(hold_checks.FEATURES[LEVEL]), list(vars(levels).values()).count(LEVEL))
 
 
 class FeatureLevelTests(DoctorCase):
