@@ -803,12 +803,12 @@ class LevelHoldTests(DoctorCase):
 
     async def test_hold_is_a_warning_that_names_its_members_and_the_withheld_features(self) -> None:
         self.hold(17, 17, None, 17)
-        await self.expect(WARNING, "feature level", "17 on node1, node3 withholds", "user's certificates", "reload")
+        await self.expect(WARNING, "feature level", "17 on n1, n3 withholds", "user's certificates", "reload")
         self.assertNotIn("0.13.0", (await self.findings())["feature level"].detail)
 
     async def test_hold_below_the_level_is_reported_as_ignored(self) -> None:
         self.hold(LEVEL, None, LEVEL - 1, None)
-        await self.expect(OK, "feature level", "on node2 is too low to have an effect")
+        await self.expect(OK, "feature level", "on n2 is too low to have an effect")
 
     async def test_hold_at_the_level_of_this_version_withholds_nothing(self) -> None:
         self.hold(LEVEL, None, LEVEL, None)

@@ -62,6 +62,7 @@ class UpgradeCase(unittest.SynchronousTestCase):
 
     spare_nodes = 0
     settings = SETTINGS
+    writes_per_s = 20
 
     def setUp(self):
         self.released = tree_of(LAST_RELEASE)
@@ -141,7 +142,8 @@ class UpgradeCase(unittest.SynchronousTestCase):
         """Write to every manager through every node, and check the outcome afterwards."""
         managers = itertools.cycle(MANAGERS)
         addresses = {k: ("127.0.0.1", self.base_port + 10 * k + 2) for k in NODES}
-        with Load(addresses, 20, lambda k: write_to(next(managers), k), self.credentials.context) as self.load:
+        self.load = Load(addresses, self.writes_per_s, lambda k: write_to(next(managers), k), self.credentials.context)
+        with self.load:
             self.wait_for_writes()
             yield
         self.check_writes()
