@@ -3,9 +3,8 @@
 import re
 
 from tests import ROOT
-from tests.patience import WAIT_S
 from tests.released.trees import RELEASED_LEVEL
-from tests.released.upgrade_case import BACKUP, NODES, SETTINGS, WAIT, UpgradeCase
+from tests.released.upgrade_case import BACKUP, EXTERNAL, NODES, SETTINGS, WAIT, UpgradeCase
 from tests.tiers import thorough
 from txvbcast.admin_client.http_client import Api
 from txvbcast.security.client_credentials import ClientCredentials
@@ -58,15 +57,13 @@ class RollbackTests(UpgradeCase):
         self.config(k).write_text(self.config(k).read_text().replace(HOLD, "") + (HOLD if has_hold else ""))
 
     def restart(self, k, tree, has_hold):
-        """Restart a host's programs with the version in ``tree``, and check that the level has stayed."""
+        """Restart a node with the version in ``tree``, and check that the level has stayed."""
         host = self.hosts[k]
-        host.stop_all()
-        self.wait_for_writes()
+        host.stop("node")
         host.install(tree)
         self.set_hold(k, has_hold)
         self.start_node(k)
         host.run(WAIT)
-        self.start_instances(k)
         self.wait_for_writes()
         self.assertEqual(self.level(), RELEASED_LEVEL)
 
@@ -107,6 +104,8 @@ class RollbackTests(UpgradeCase):
         self.start_node(RESTORED)
         host.run(WAIT)
         self.admin = config.parent / "certs/admin.pem"
+        for name in EXTERNAL:  # the instances create them only once they have started
+            (host.directory / f"{name}.txt").touch()
         self.start_instances(RESTORED, [RESTORED])
         self.apis[RESTORED] = Api(f"https://{self.address(RESTORED)}", ClientCredentials(cert=self.admin))
         for rm in {each.rm for each in writes}:
@@ -114,4 +113,4 @@ class RollbackTests(UpgradeCase):
             self.wait_until(
                 f"{rm} is restored", lambda rm=rm, wanted=wanted: wanted <= set(self.contents(RESTORED, rm))
             )
-        self.apis[RESTORED].send("PUT", "/v1/kv/restored", body={}, wait_s=WAIT_S)
+        host.run("vbcast kv put restored yes")
