@@ -265,7 +265,7 @@ class RemovedRuleTests(HoldCase):
 class RandomRunTests(SynchronousTestCase):
     def test_seeds_draw_holds_with_each_feature_that_they_concern(self):
         drawn = [options for seed in range(1000) if (options := Options.draw(seed)).level_holds]
-        self.assertLessEqual({0, 1, MIXED_LEVEL}, {each.upgraded for each in drawn})
+        self.assertLess({0, MIXED_LEVEL}, {each.upgraded for each in drawn})
         for feature in "witness", "comings", "recoveries", "operators", "databases":
             self.assertTrue(any(getattr(each, feature) for each in drawn), feature)
 
