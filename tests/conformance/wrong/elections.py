@@ -60,7 +60,7 @@ WRONG = (
         case="test_automatic_recovery_at_a_lower_level_neither_waits_nor_leaves_a_gap",
         module="txvbcast.core.disks.bootstrap",
         old="if all(row.level >= GAP_LEVEL",
-        new="if any(row.level >= GAP_LEVEL",
+        new="if all(row.level >= LEVEL_MIN",
     ),
     WrongNode(
         name="skips_one_seq_if_the_clock_is_behind",
