@@ -1,5 +1,6 @@
 """Headless Chromium for the dashboard tests."""
 
+import base64
 import contextlib
 import os
 import shutil
@@ -118,6 +119,11 @@ class Page:
             field.clear()
             field.send_keys(text)
 
+    def paste(self, name: str, text: str) -> None:
+        """Replace the text of a field at once."""
+        script = "arguments[0].value = arguments[1]; arguments[0].dispatchEvent(new Event('input', { bubbles: true }))"
+        self.browser.execute_script(script, self.browser.find_element(By.NAME, name), text)
+
     def press(self, *keys: str) -> None:
         self.browser.switch_to.active_element.send_keys(*keys)
 
@@ -135,6 +141,8 @@ class Page:
         """Return whether the timeline shows a member as normal at some time, or None if that time is out of view."""
         return self.browser.execute_script(_LANE_SCRIPT, member, at_unix_s)
 
-    def picture(self, name: str) -> None:
+    def picture(self, name: str, whole: bool = False) -> None:
+        """Save a picture of the window, or of the ``whole`` page, if ``TXVBCAST_SCREENSHOTS`` is set."""
         if folder := os.environ.get("TXVBCAST_SCREENSHOTS"):
-            self.browser.save_screenshot(f"{folder}/{name}.png")
+            taken = self.browser.execute_cdp_cmd("Page.captureScreenshot", {"captureBeyondViewport": whole})
+            Path(folder, f"{name}.png").write_bytes(base64.b64decode(taken["data"]))

@@ -326,6 +326,24 @@ class ViewerTokenTests(UsersCase):
         self.assertEqual((await self.ask_with("own key", NOBODY, age_s=SESSION_S))[0], 403)
         self.assertEqual((await self.ask("GET", "/page/live?follow=0&pass=x"))[0], 403)
 
+    async def test_another_origin_can_read_why_its_token_is_refused(self) -> None:
+        self.authenticate_as(NOBODY)
+        allow(self.node, "read")
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        self.patch(self.node.users, "is_withdrawn", lambda auth: True)
+        for issuer, status, detail in (Users(), 403, "token is invalid"), (self.node.users, 401, "session has ended"):
+            code, problem, headers = await self.ask_with("own key", eve, issuer)
+            self.assertEqual((code, headers.getRawHeaders("access-control-allow-origin")), (status, ["*"]))
+            self.assertIn(detail, problem["detail"])
+
+    async def test_viewer_gets_a_token_with_which_it_can_reconnect_to_the_same_node(self) -> None:
+        self.authenticate_as(NOBODY)
+        allow(self.node, "read")
+        eve = AuthContext(Trust.NAMED, "eve", Credential(CredentialKind.CERTIFICATE, bytes(32)))
+        token = dict(parse_events((await self.ask_with("own key", eve))[1]))["here"]["pass"]
+        self.assertEqual((await self.ask("GET", f"/page/live?follow=0&pass={token}"))[0], 200)
+        self.assertEqual(await self.end_with(token), 403)
+
     async def end_with(self, token: str) -> int:
         """Ask from another site to end an absence of node 2, and return the status code."""
         head = "POST /page/end-absence?member=2 HTTP/1.1\r\nHost: n\r\nOrigin: https://other.example"
@@ -448,7 +466,7 @@ MERGE_SCRIPT = """
 const done = arguments[arguments.length - 1];
 import('/page/model.js').then(({ Model }) => {
   const model = new Model();
-  const view = { members: [], master: 1 };
+  const view = { members: [], master: 1, unreachable: [] };
   const period = (member, since_ms, state, until_ms = null) => ({ member, since_ms, state, until_ms, due_ms: null });
   const every = (from, to) => Array.from({ length: (to - from) / 250 }, (_, i) => [from + 250 * i, 1, 0, 0, 0]);
   model.replace({ ...view, now_ms: 9000, samples: every(0, 9000), periods: [period(1, 0, 'normal')] }, 0);

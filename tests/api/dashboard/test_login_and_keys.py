@@ -31,6 +31,28 @@ from txvbcast.wire.users import Allowed, Permission
 PASSWORD = "größe: 1"
 MARKUP = "<img src=x onerror=\"document.title='harm'\">"
 
+#: List the elements that scroll sideways, the small buttons, and the ordinary words that are broken across lines.
+LAYOUT_FAULTS_SCRIPT = """
+const faults = [];
+for (const each of document.querySelectorAll('html, .scrolls, section')) {
+  if (each.scrollWidth > each.clientWidth) faults.push(`${each.id || each.tagName} scrolls sideways`);
+}
+for (const each of document.querySelectorAll('button')) {
+  if (each.offsetParent && each.offsetHeight < 40) faults.push(`button ${each.textContent} is small`);
+}
+const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+while (texts.nextNode()) {
+  if (texts.currentNode.parentElement.closest('pre, .key, .long')) continue;
+  for (const { 0: word, index } of texts.currentNode.data.matchAll(/[a-z]+/gi)) {
+    const range = new Range();
+    range.setStart(texts.currentNode, index);
+    range.setEnd(texts.currentNode, index + word.length);
+    if (word.length < 24 && range.getClientRects().length > 1) faults.push(`${word} is broken`);
+  }
+}
+return faults;
+"""
+
 
 class LoginCase(UsersCase):
     """A node that requires authentication. Its user eve may read ``app/`` and ``z``, and only write ``secret``."""
@@ -95,6 +117,18 @@ class KeyBrowserTests(LoginCase):
         self.assertEqual(await self.pages(), [["app/a", "app/lo"], ["z"]])
         _, key, _ = await self.ask("GET", "/page/key?id=7a")
         self.assertEqual((key["value"], key["size_bytes"], key["is_cut_off"]), ("\\xff12", 5, True))
+
+    async def test_byte_differs_from_its_escape_and_a_cut_character_is_omitted(self) -> None:
+        self.patch(dashboard_keys, "VALUE_BYTES_MAX", 6)
+        self.write(b"app/\\xff", b"app/\xff")
+        self.assertEqual(await self.pages(), [["app/\\\\xff", "app/\\xff"]])
+        self.write(b"z", value="\\€€".encode())
+        self.assertEqual((await self.ask("GET", "/page/key?id=7a"))[1]["value"], "\\\\€")
+
+    async def test_command_for_the_whole_value_suits_the_key(self) -> None:
+        for key, command in (b"app/a b", "vbcast kv get 'app/a b'"), (b"app/\xff", "vbcast kv export"):
+            self.write(key)
+            self.assertEqual((await self.ask("GET", f"/page/key?id={key.hex()}"))[1]["command"], command)
 
     async def test_only_the_latest_events_are_sent_without_election_steps_and_key_names(self) -> None:
         self.node.events.add("node_failed", 2, "before the start")
@@ -174,6 +208,12 @@ class BrowserTests(Page, LoginCase):
 
     async def test_timeline_keys_and_session(self) -> None:
         self.write(*(b"app/many/%02d" % number for number in range(60)), b"app/ab", b"app/a b", b"app/a  b")
+        self.write(b"app/x/\\xff", b"app/x/\xff", value=b"\\xff \xff \\x00 \0")
+        self.write(b"app/x/large", value=b"word " * 20_000)
+        self.node.adapters = [
+            {"adapter": "libvirt", "state": "connected", "where": f"qemu:///{'x' * 99}", "problem": ""}
+        ]
+        self.node.events.add("node_failed", 3, "unreachable without an announcement")
         self.write(b"app/ab ", "app/a\N{NO-BREAK SPACE}b".encode())
         nine_minutes_ago_ms = round((reactor.seconds() - 540) * 1000)
         self.api._dashboard.live._standings.observe(self.node.status(), nine_minutes_ago_ms, 0.0)
@@ -188,6 +228,9 @@ class BrowserTests(Page, LoginCase):
             self.keys_that_differ_in_spaces_look_different()
             self.refresh_keeps_the_page_and_the_open_key()
             self.open_key_is_in_view_on_a_phone()
+            self.long_prefix_is_explained()
+            self.bytes_look_different_from_text_and_a_cut_value_names_the_command()
+            self.page_fits_the_smallest_width_and_large_text()
             self.expired_session_leads_to_the_login_form()
 
     def second_tab_follows_the_login_of_the_first(self) -> None:
@@ -250,6 +293,31 @@ class BrowserTests(Page, LoginCase):
         top, right, bottom = self.browser.execute_script(script, self.find("#key"))
         self.assertTrue(top >= 0 and right <= phone["width"] and bottom <= phone["height"], (top, right, bottom))
         self.picture("phone-key")
+
+    def long_prefix_is_explained(self) -> None:
+        for length in 20_000, 16_350:  # only the headers take the second one over the node's limit
+            self.paste("prefix", "k" * length)
+            self.wait_for("#keys", f"This prefix is too long: it has {length:,} characters.")
+
+    def bytes_look_different_from_text_and_a_cut_value_names_the_command(self) -> None:
+        self.paste("prefix", "app/x/")
+        self.wait(lambda: self.text("#key-list button").split() == ["app/x/\\xff", "app/x/large", "app/x/\\xff"])
+        self.assertEqual([self.text(f"#key-list li:nth-child({row}) .escape") for row in (1, 3)], ["", "\\xff"])
+        self.click("#key-list button")
+        self.wait_for("#key pre", "\\xff \\xff \\x00 \\x00")
+        self.assertEqual(self.text("#key .escape").split(), ["\\xff", "\\x00"])
+        self.picture("bytes")
+        self.click("#key-list li:nth-child(2) button")
+        self.wait_for("#key", "98 KiB, of which the first 64 KiB are shown", "run vbcast kv get app/x/large")
+
+    def page_fits_the_smallest_width_and_large_text(self) -> None:
+        for width, font_px in (320, 16), (320, 32), (640, 16), (800, 16), (1280, 32), (1280, 16):
+            screen = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+            self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+            self.browser.execute_cdp_cmd("Page.setFontSizes", {"fontSizes": {"standard": font_px}})
+            self.wait(lambda px=font_px: self.find("html").value_of_css_property("font-size") == f"{px}px")
+            self.picture(f"width-{width}-font-{font_px}", whole=True)
+            self.assertEqual(self.browser.execute_script(LAYOUT_FAULTS_SCRIPT), [], (width, font_px))
 
     def expired_session_leads_to_the_login_form(self) -> None:
         self.node.users.signed_sessions._wall_s = lambda: time.time() + 2 * SESSION_S

@@ -4,11 +4,13 @@ The data is limited in size and shared by all viewers.
 """
 
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, Final
 
 import msgspec
 
+from txvbcast.api.dashboard.contact import Contact
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.status import MemberStatus, NodeStatus
 
@@ -100,7 +102,7 @@ class StandingPeriod(msgspec.Struct):
     until_ms: int | None = None
 
 
-def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
+def state_of(member: MemberStatus, stopped: Container[int] = (), contact: Contact | None = None) -> str:
     """Return the state that the dashboard displays for a member.
 
     This is the member's standing, unless the member has not joined yet, runs on a disk that the cluster has not
@@ -108,18 +110,32 @@ def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
     planned change nor a fault is catching up, or else unreachable.
 
     :param stopped: the IDs of the members that shut down cleanly.
+    :param contact: this node's contact with the member, if there is no master that could update the standing.
     """
     if not member["has_joined"]:
         return "joining"
     if not member["has_named_disk"]:
         return "other_disk"
-    if member["standing"] == "normal" and not member["linked"]:
+    if member["standing"] in ("normal", "catching_up") and not member["linked"]:
         return "stopped" if member["node_id"] in stopped else "unlinked"
+    if member["standing"] in ("normal", "catching_up") and contact == "unknown":
+        return "unknown"
+    if member["standing"] == "failed" and member["linked"] and contact == "heard":
+        return "waiting"
     if member["standing"] == "failed" and member["node_id"] in stopped:
         return "stopped"
     if member["unplanned"] and not member["fault"]:
         return "catching_up" if member["linked"] else "unlinked"
     return member["standing"]
+
+
+def without_silent_links(status: NodeStatus, contacts: Mapping[int, Contact]) -> NodeStatus:
+    """Return ``status`` as it will be once the links to the silent members have timed out."""
+    members: list[MemberStatus] = [
+        {**member, "linked": False, "fault": None} if contacts.get(member["node_id"]) == "silent" else member
+        for member in status["members"]
+    ]
+    return {**status, "members": members}
 
 
 def master_of(status: NodeStatus) -> int | None:
@@ -142,12 +158,12 @@ class StandingTimeline:
         self._away: dict[int, dict[str, Any]] = {}
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
-    def observe(self, status: NodeStatus, now_ms: int, unix_s: float) -> None:
+    def observe(self, status: NodeStatus, now_ms: int, unix_s: float, contacts: Mapping[int, Contact] = {}) -> None:
         """Compare the node's ``status`` with the previous one, and record each change of a member's standing."""
         master, is_behind = master_of(status), status["state"] in _BEHIND
         for member in status["members"]:
-            state = state_of(member, status["stopped"])
-            if is_behind and state == "normal":
+            state = state_of(member, status["stopped"], contacts.get(member["node_id"]))
+            if state == "unknown" or (is_behind and state == "normal"):
                 self._end(member["node_id"], now_ms)
             else:
                 self._note(member, state, member["node_id"] == master, now_ms)
@@ -156,6 +172,16 @@ class StandingTimeline:
             self._end(gone, now_ms)
             self._away.pop(gone, None)
         self._interrupted = {}
+
+    def note_outcomes(self, view: ReplicaView) -> None:
+        """Mark the absences that were cancelled or have failed. A member reports that only after it has returned."""
+        for node_id, absence in self._away.items():
+            absence["key"] = view.absence_key_of(node_id)
+        reports = {node_id: report for node_id in view.member_ids if (report := view.reported_outcome_of(node_id))}
+        for absence in self.absences if reports else ():
+            key, outcome = reports.get(absence["member"], (None, ""))
+            if absence["key"] == key and absence["outcome"] == "done" and not absence["unplanned"]:
+                absence["outcome"] = outcome
 
     def interrupt(self, at_ms: int) -> None:
         """End all periods, because this node stopped running at ``at_ms``."""
@@ -214,6 +240,7 @@ class StandingTimeline:
                 "announced_ms": member["expected_ms"] or 0,
                 "actual_ms": now_ms,
                 "outcome": "",
+                "key": (0, 0),
                 "unplanned": is_unplanned,
                 "fault": None,
                 "catch_up": is_unplanned and member["linked"],

@@ -48,9 +48,9 @@ class EndAbsenceRequests:
         """Authenticate a cross-site request by the token in its body, which only another node's dashboard has."""
         if other_site(request.field("origin"), request.field("host") or "") is None:
             return request.auth
+        request.setHeader(b"Access-Control-Allow-Origin", b"*")  # type: ignore[no-untyped-call]
         try:
             auth = request.auth = self._tokens.verify(body_of(request).decode("latin-1"), request.auth, may_end=True)
         except Unauthenticated as error:
             raise Problem("forbidden", f"cross-site request rejected: {error}") from None
-        request.setHeader(b"Access-Control-Allow-Origin", b"*")  # type: ignore[no-untyped-call]
         return auth

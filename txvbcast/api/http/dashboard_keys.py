@@ -1,5 +1,7 @@
 """The HTTP handlers for the dashboard's key browser, which shows each user the keys that the user may read."""
 
+import codecs
+import shlex
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
@@ -46,7 +48,7 @@ class KeyBrowser:
         rows = _rows(reader, self._access.readable(auth_of(request)), begin, wanted.end)
         page = [(key_of(name), value) for name, value in islice(rows, PAGE_KEYS + 1)]
         items = [
-            {"key": _text(key[:KEY_BYTES_MAX]), "id": key.hex() if len(key) <= KEY_BYTES_MAX else None}
+            {"key": _text(key, KEY_BYTES_MAX), "id": key.hex() if len(key) <= KEY_BYTES_MAX else None}
             | {"size_bytes": len(value.value)}
             for key, value in page[:PAGE_KEYS]
         ]
@@ -64,9 +66,11 @@ class KeyBrowser:
         if row is None:
             raise Problem("not-found", "the key no longer exists")
         document: dict[str, Any] = {
-            "value": _text(row.value[:VALUE_BYTES_MAX]),
+            "value": _text(row.value, VALUE_BYTES_MAX),
             "size_bytes": len(row.value),
             "is_cut_off": len(row.value) > VALUE_BYTES_MAX,
+            "shown_bytes": min(len(row.value), VALUE_BYTES_MAX),
+            "command": _command_for(key),
             "version": row.seq,
             "revision": row.mod_revision,
             "writes": row.writes,
@@ -88,8 +92,21 @@ def _after(key: bytes) -> bytes | None:
     return key + b"\0" if len(key) <= KEY_BYTES_MAX else range_of_prefix(key[:KEY_BYTES_MAX])[1]
 
 
-def _text(data: bytes) -> str:
-    return data.decode(errors="backslashreplace")
+def _text(data: bytes, bytes_max: int) -> str:
+    r"""Decode the start of ``data``, without a character that the limit cuts in two.
+
+    A byte that is not UTF-8 becomes ``\xNN``. Each backslash is doubled, so that no text can be taken for such a byte.
+    """
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
+    return decoder.decode(data[:bytes_max].replace(b"\\", b"\\\\"), final=len(data) <= bytes_max)
+
+
+def _command_for(key: bytes) -> str:
+    """Return the command that prints the whole value of ``key``."""
+    name = key.decode(errors="surrogateescape")
+    if not name.isprintable():
+        return "vbcast kv export"
+    return shlex.join(["vbcast", "kv", "get", *(["--"] if name.startswith("-") else []), name])
 
 
 def _from_hex(query: dict[str, str], name: str) -> bytes:

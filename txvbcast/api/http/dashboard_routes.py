@@ -97,11 +97,13 @@ class DashboardRequests:
         token = query.get("pass")
         auth = auth_of(request)
         if token is not None:
+            request.setHeader(b"Access-Control-Allow-Origin", b"*")  # or the dashboard could not read a refusal
             try:
                 auth = self._tokens.verify(token, auth)
             except Unauthenticated as error:
+                if self._tokens.is_authentic(token):
+                    raise Problem("unauthenticated", "the session has ended; log in again") from None
                 raise Problem("forbidden", str(error), {"field": "pass"}) from None
-            request.setHeader(b"Access-Control-Allow-Origin", b"*")
         if len(self._viewers) >= self._limits.viewers_max:
             raise Problem("overloaded", f"too many dashboard viewers ({len(self._viewers)}); use another node")
         visibility = Visibility(self._access, auth)

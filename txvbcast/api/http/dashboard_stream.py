@@ -71,6 +71,7 @@ class Viewer(ServerSentEvents):
             "may_end": may_end,
             "kinds": CHANGE_KINDS,
             "others": self._tokens.issue(auth, may_end=self._is_home and bool(may_end)),
+            "pass": "" if self._is_home else self._tokens.renew(auth),
         }
         self._request.write(frame("here", message))
 

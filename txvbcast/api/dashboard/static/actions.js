@@ -44,7 +44,11 @@ export class Actions {
     const path = `/page/end-absence?member=${id}`;
     const name = this.model.name(id);
     const other = this.feed.otherRoute();
-    const throughHome = () => request('POST', path);
+    let refused = '';
+    const throughHome = (error) => {
+      if (error?.isRefusal) refused = `${this.model.view.name} refuses: ${error.message}. `;
+      return request('POST', path);
+    };
     notify(`Ending the absence of ${name}…`);
     try {
       const { ended } = await (other ? request('POST', path, other).catch(throughHome) : throughHome());
@@ -52,7 +56,7 @@ export class Actions {
       notify(ended === false ? `${name} has no absence that you may end.` : `${asked} It returns only if it is running.`, id);
     } catch (error) {
       checkSession(error);
-      notify(error.status ? `Cannot end the absence of ${name}: ${error.message}` : unknown(error));
+      notify(error.status ? `Cannot end the absence of ${name}: ${error.message}` : refused + unknown(error));
     }
   }
 
@@ -192,7 +196,7 @@ export class Actions {
 const unknown = (error) => `It is unknown whether the request has taken effect. ${error.message}`;
 
 /** Show the outcome of an action, with its time. One about a `member` lasts until that member is normal. */
-function notify(text, member = '') {
+export function notify(text, member = '') {
   if (loggedOut.aborted) return;
   setText(find('notice'), text && `${clock(new Date())}: ${text}`);
   find('notice').dataset.member = member;

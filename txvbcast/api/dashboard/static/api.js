@@ -26,21 +26,33 @@ export function credentials(authorization = hasToken() && `Bearer ${localStorage
  * `options` are those of `fetch`, and `origin` is by default the node that served this dashboard.
  */
 export async function request(method, path, { json, timeoutMs = TIMEOUT_MS, origin = location.origin, options = credentials() } = {}) {
-  let response, result;
+  let response;
   try {
     response = await fetch(origin + path, { method, body: json && JSON.stringify(json), signal: AbortSignal.timeout(timeoutMs), ...options });
-    result = await response.json();
+    if (response.ok) return await response.json();
   } catch {
     throw new Error('The node that served this dashboard is not responding. Open the dashboard on another node.');
   }
-  if (!response.ok) throw Object.assign(new Error(result.detail), { status: response.status });
-  return result;
+  throw await refusalIn(response);
 }
+
+/** Return the error for a node that responds, but does not do what it was asked. */
+export const refusal = (reason, status) => Object.assign(new Error(reason), { status, isRefusal: true });
+
+/** Return the error for an unsuccessful response. That to an oversized request, or from a proxy, is not JSON. */
+async function refusalIn(response) {
+  const problem = await response.json().catch(() => null);
+  return refusal(problem?.detail ?? `HTTP status ${response.status} ${response.statusText}`.trim(), response.status);
+}
+
+/** Return whether the node at `origin` responds at all. */
+export const responds = (origin, signal) =>
+  fetch(`${origin}/page/icon.svg`, { mode: 'no-cors', credentials: 'omit', signal }).then(() => true, () => false);
 
 /** Call `onEvent` with the kind and data of each server-sent event. Unlike `EventSource`, this can send a token. */
 export async function readEvents(url, options, onEvent) {
   const response = await fetch(url, options);
-  if (!response.ok) throw Object.assign(new Error(response.statusText), { status: response.status });
+  if (!response.ok) throw await refusalIn(response);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {

@@ -1,59 +1,57 @@
-// Receives a node's update stream, and fails over to another node when it goes silent.
+// Receives the update stream of the node that `Failover` has chosen, and follows that node's clock.
 
-import { credentials, readEvents } from './api.js';
-import { isRejection, loggedOut, repeat } from './session.js';
+import { credentials, readEvents, refusal, responds } from './api.js';
+import { Failover, SILENT_MS } from './failover.js';
+import { checkSession, loggedOut, repeat } from './session.js';
 
 const VERSION = 1; // of the stream format
-const SILENT_MS = 2200; // a node sends an update every second
 const POLL_MS = 200;
-const MASTERLESS_MS = 1500; // a node without a master may be partitioned from the others
-const RETRY_ALL_MS = 15_000; // before trying all nodes again
-const HOME = { node_id: 0, address: '', pass: '' }; // the node that served this dashboard
 
 const originOf = (node) => (node.address ? `${location.protocol}//${node.address}` : location.origin);
 
 export class Feed {
+  #failover;
+
   /**
    * `on.whole` receives the full state and how far that node's clock is ahead of the previous node's. `on.more` receives
    * incremental updates, and `on.here` the viewer's permissions. `rank` orders the nodes for failover.
    */
   constructor(on, rank) {
     this.on = on;
-    this.rank = rank;
     this.others = [];
     this.endPasses = new Map(); // by node ID; only the node that served this dashboard issues them
-    this.node = HOME;
-    this.receivedAt = performance.now();
-    this.shownAt = this.receivedAt;
+    this.shownAt = performance.now();
     this.offset = null;
-    this.tried = new Set(); // addresses tried since the last update from a node with a master
-    this.masterlessAt = null;
     this.allowed = null;
+    const event = (kind, data) => (kind === 'here' ? this.#onGreeting(data) : this.#onUpdate(kind, data));
+    const rejected = (node, error) => (node.address ? checkSession(error) : location.reload()); // both show the login form
+    this.#failover = new Failover(read, { event, rejected }, rank);
   }
 
   start() {
-    this.#connect(HOME);
-    repeat(() => this.#checkTimeout(), POLL_MS);
-    loggedOut.addEventListener('abort', () => this.#disconnect());
+    const poll = () => document.hidden || loggedOut.aborted || this.#failover.poll();
+    repeat(poll, POLL_MS);
+    loggedOut.addEventListener('abort', () => this.#failover.close());
     document.addEventListener('visibilitychange', () => {
       this.shownAt = performance.now();
-      if (document.hidden) this.#disconnect();
-      else this.#connect(this.node);
+      this.#failover.close();
+      poll();
     });
+    poll();
   }
 
   /** The ID of the node that served this dashboard. */
   get home() {
-    return HOME.node_id;
+    return this.#failover.home.node_id;
   }
 
   get isHome() {
-    return this.node === HOME;
+    return this.#failover.node === this.#failover.home;
   }
 
   /** Milliseconds since the last update. */
   get silence() {
-    return performance.now() - this.receivedAt;
+    return this.#failover.silence;
   }
 
   get isOld() {
@@ -65,10 +63,16 @@ export class Feed {
     return this.isOld && !document.hidden && performance.now() - this.shownAt > SILENT_MS;
   }
 
+  /** The nodes that have refused the latest attempt to connect, each with its `node_id` and `problem`. */
+  get refusals() {
+    return this.#failover.nodes.filter((node) => node.problem?.isRefusal);
+  }
+
   /** After a failover, return the settings with which `request` ends an absence through the connected node. */
   otherRoute() {
-    const body = !this.isHome && this.endPasses.get(this.node.node_id);
-    return body ? { origin: originOf(this.node), options: { body, credentials: 'omit' } } : null;
+    const { node } = this.#failover;
+    const body = !this.isHome && this.endPasses.get(node.node_id);
+    return body ? { origin: originOf(node), options: { body, credentials: 'omit' } } : null;
   }
 
   /** The connected node's clock in milliseconds, extrapolated between updates. */
@@ -76,80 +80,12 @@ export class Feed {
     return performance.now() - (this.offset ?? 0);
   }
 
+  /** Return to the node that served this dashboard. Resolve with null, or with the error that prevents it. */
   goHome() {
-    this.tried.clear();
-    this.#connect(HOME);
-  }
-
-  #disconnect() {
-    this.source?.abort();
-    this.source = null;
-  }
-
-  #connect(node) {
-    this.#disconnect();
-    if (loggedOut.aborted) return;
-    this.node = node;
-    this.connectedAt = performance.now();
-    const query = node.pass && `?pass=${encodeURIComponent(node.pass)}`;
-    const source = new AbortController();
-    this.source = source;
-    const options = { ...(node === HOME ? credentials() : { credentials: 'omit' }), signal: source.signal };
-    const onEvent = (kind, data) => (kind === 'here' ? this.#onGreeting(data) : this.#onUpdate(kind, data));
-    readEvents(`${originOf(node)}/page/live${query}`, options, onEvent)
-      .catch((error) => {
-        if (node === HOME && isRejection(error)) location.reload(); // shows the login form
-      })
-      .finally(() => this.source === source && this.#next());
-  }
-
-  #checkTimeout() {
-    if (this.source && Math.min(this.silence, performance.now() - this.connectedAt) > SILENT_MS) this.#next();
-  }
-
-  /** Try the next node. After all have been tried, wait a second and start over. */
-  #next() {
-    this.#disconnect();
-    this.tried.add(this.node.address);
-    const next = this.#untried();
-    if (next) {
-      this.#connect(next);
-    } else {
-      this.tried.clear();
-      setTimeout(() => this.source || document.hidden || this.#connect(HOME), 1000);
-    }
-  }
-
-  #untried() {
-    const others = this.others.filter((other) => other.pass && other.node_id !== HOME.node_id);
-    const nodes = [HOME, ...others.sort((one, other) => this.rank(one.node_id) - this.rank(other.node_id))];
-    return nodes.find((node) => node !== this.node && !this.tried.has(node.address));
-  }
-
-  /** Try other nodes if this one has no master, because it may be partitioned from the cluster. */
-  #checkMaster(hasMaster) {
-    const now = performance.now();
-    if (hasMaster) {
-      this.tried.clear();
-      this.masterlessAt = null;
-      return;
-    }
-    this.masterlessAt ??= now;
-    const since = now - this.masterlessAt;
-    if (since > MASTERLESS_MS && this.#untried()) {
-      this.#next();
-    } else if (since > RETRY_ALL_MS) {
-      this.tried.clear();
-      this.masterlessAt = null;
-    }
+    return this.#failover.goHome();
   }
 
   #onGreeting(here) {
-    if (here.version !== VERSION) {
-      if (this.isHome) location.reload();
-      else this.#next();
-      return;
-    }
     this.others = here.others;
     const addresses = here.others.map((other) => other.address);
     if (this.isHome) {
@@ -163,14 +99,31 @@ export class Feed {
   }
 
   #onUpdate(what, update) {
-    this.receivedAt = performance.now();
-    if (this.isHome) HOME.node_id = update.node_id;
     // A delayed update would set the clock back, so follow the smallest recent delay.
-    const offset = this.receivedAt - update.now_ms;
+    const offset = performance.now() - update.now_ms;
     const ahead = (this.offset ?? offset) - offset;
     if (what === 'whole' || offset < this.offset) this.offset = offset;
     else this.offset += (offset - this.offset) * 0.02;
     this.on[what](update, ahead);
-    this.#checkMaster(update.master !== null);
+  }
+}
+
+/** Read a node's update stream until it ends. Only the node that served this dashboard needs no `pass`. */
+async function read(node, pass, signal, onEvent) {
+  const url = `${originOf(node)}/page/live${pass ? `?pass=${encodeURIComponent(pass)}` : ''}`;
+  let isAccepted = false;
+  try {
+    await readEvents(url, { ...(pass ? { credentials: 'omit' } : credentials()), signal }, (kind, data) => {
+      isAccepted = true;
+      if (kind === 'here' && data.version !== VERSION) {
+        if (!pass) location.reload();
+        throw refusal('it runs another version; open its own dashboard');
+      }
+      onEvent(kind, data);
+    });
+  } catch (error) {
+    // The browser reports a response from another origin as a network error, unless that response allows reading it.
+    if (error.isRefusal || isAccepted || !pass || !(await responds(originOf(node), signal))) throw error;
+    throw refusal('your session may have ended; open its own dashboard');
   }
 }

@@ -10,6 +10,7 @@ const KINDS = {
 const STATES = {
   normal: 'normal', inactive: 'inactive', catching_up: 'catching up', failed: 'failed', unlinked: 'unreachable',
   stopped: 'stopped', paused: 'paused', unknown: 'no data', joining: 'not joined yet', other_disk: 'unregistered disk',
+  waiting: 'reachable again',
 };
 
 export const kind = (name) => (Object.hasOwn(KINDS, name) ? KINDS[name] : String(name));

@@ -1,13 +1,16 @@
 // The read-only key browser. The node lists only the keys that the user may read.
 
-import { request } from './api.js';
-import { escaped, find, make, setText, show, visible } from './elements.js';
+import { refusal, request } from './api.js';
+import { find, make, setText, show } from './elements.js';
 import { clock, count, duration, size } from './format.js';
 import { checkSession, loggedOut, repeat } from './session.js';
+import { speltKey, speltValue } from './spelling.js';
 
 const TYPING_MS = 250;
 const POLL_MS = 1000;
 const OLD_MS = 2500;
+const URL_MAX = 16_384; // a node's limit, which includes the headers; a browser reports a huge URL as a network error
+const TOO_LONG = [414, 431];
 
 export class KeyBrowser {
   #page = { prefix: '', starts: [''] }; // `starts` has the start of each page up to the current one
@@ -48,7 +51,8 @@ export class KeyBrowser {
 
   /** Return the response or the error, or null if a later request has replaced this one. */
   async #get(route, query) {
-    const pending = request('GET', `/page/${route}?${new URLSearchParams(query).toString().replaceAll('+', '%20')}`).catch((error) => ({ error }));
+    const path = `/page/${route}?${new URLSearchParams(query).toString().replaceAll('+', '%20')}`;
+    const pending = (path.length > URL_MAX ? Promise.reject(refusal('', 414)) : request('GET', path)).catch((error) => ({ error }));
     this.#latest.set(route, pending);
     const result = await pending;
     if (result.error) checkSession(result.error);
@@ -69,7 +73,7 @@ export class KeyBrowser {
     [this.#page, this.#next] = [page, next];
     const none = page.prefix ? 'No key that you may read has this prefix.' : 'There are no keys that you may read.';
     const found = `Listed at ${clock(new Date())}. ${items.length ? '' : page.starts.length > 1 ? 'There are no more keys.' : none}`;
-    setText(note, error?.status === 403 ? 'You may not read any keys.' : (error?.message ?? found));
+    setText(note, error ? whyNotListed(error, page.prefix) : found);
     if (!isSame) this.#select(null);
     show(find('key-list'), items, () => items.map((item) => this.#item(item)));
     this.#mark();
@@ -81,7 +85,7 @@ export class KeyBrowser {
   }
 
   #item({ key, id, size_bytes }) {
-    const name = id === null ? make('span', 'key', ...spelt(key), '…') : make('button', 'quiet key', ...spelt(key));
+    const name = id === null ? make('span', 'key', ...speltKey(key), '…') : make('button', 'quiet key', ...speltKey(key));
     if (id !== null) {
       name.dataset.focus = id;
       name.addEventListener('click', () => this.#select({ key, id }));
@@ -100,8 +104,8 @@ export class KeyBrowser {
     const panel = find('key');
     panel.hidden = !open;
     if (!open) return;
-    panel.querySelector('h3').replaceChildren(...spelt(open.key));
-    showValue('Reading…', '');
+    panel.querySelector('h3').replaceChildren(...speltKey(open.key));
+    showValue('Reading…', {});
     this.#showAge();
     panel.scrollIntoView({ block: 'nearest' });
     if (await this.#read(open)) panel.scrollIntoView({ block: 'nearest' });
@@ -114,7 +118,7 @@ export class KeyBrowser {
     const { error } = found;
     open.problem = error && isUnavailable(error) ? error.message : '';
     if (!open.problem) open.readAt = performance.now();
-    if (!open.problem || !open.readAt) showValue(error?.message ?? describe(found), found.value);
+    if (!open.problem || !open.readAt) showValue(error?.message ?? describe(found), found);
     this.#showAge();
     return true;
   }
@@ -127,21 +131,22 @@ export class KeyBrowser {
 
 const isUnavailable = ({ status }) => !status || status === 429 || status >= 500;
 
-function showValue(facts, text) {
+function whyNotListed({ status, message }, prefix) {
+  if (TOO_LONG.includes(status)) return `This prefix is too long: it has ${count([...prefix].length)} characters. Enter a shorter one.`;
+  return status === 403 ? 'You may not read any keys.' : message;
+}
+
+function showValue(facts, { value: text = '', is_cut_off, command }) {
   const value = find('key').querySelector('pre');
   setText(find('key-facts'), facts);
-  setText(value, text);
+  find('key-rest').hidden = !is_cut_off;
+  setText(find('key-rest').querySelector('code'), command);
+  show(value, text, () => speltValue(text));
   value.hidden = !text;
 }
 
-/** Return a key's name with a mark for each space, and with other blank or invisible characters escaped. */
-function spelt(key) {
-  const text = visible(key).replace(/(?! )[\p{Z}\p{Default_Ignorable_Code_Point}]/gu, escaped);
-  return text.split(/( )/).map((part) => (part === ' ' ? make('span', 'space', part) : part));
-}
-
-function describe({ size_bytes, is_cut_off, version, revision, writes, lease }) {
-  const length = size(size_bytes) + (is_cut_off ? ', of which only the start is shown' : '');
+function describe({ size_bytes, shown_bytes, is_cut_off, version, revision, writes, lease }) {
+  const length = size(size_bytes) + (is_cut_off ? `, of which the first ${size(shown_bytes)} are shown` : '');
   const facts = [length, `version ${version}`, `revision ${revision}`, writes === 1 ? '1 write' : `${count(writes)} writes`];
   return [...facts, ...(lease ? [`lease ${lease}`] : [])].join(' · ');
 }

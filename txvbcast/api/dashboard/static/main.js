@@ -1,11 +1,11 @@
 // The dashboard's entry point.
 
-import { Actions } from './actions.js';
+import { Actions, notify } from './actions.js';
 import { find, make, setText, show } from './elements.js';
 import { Feed } from './feed.js';
 import { KeyBrowser } from './keys.js';
 import { loggedOut, logIn, repeat } from './session.js';
-import { count as countDown, announcements, renderSummary, title } from './summary.js';
+import { count as countDown, announcements, renderSummary, staleness, title } from './summary.js';
 import { Model } from './model.js';
 import { renderTables } from './tables.js';
 import { Timeline } from './timeline.js';
@@ -84,10 +84,7 @@ function source() {
   document.body.classList.toggle('is-old', feed.isOld);
   const old = find('old');
   old.hidden = !feed.isSilent;
-  if (!old.hidden) {
-    const problem = view ? `${view.name} is not responding. This data is ${duration(feed.silence)} old.` : 'No node is responding.';
-    setText(old, `${problem} Trying another node…`);
-  }
+  if (!old.hidden) setText(old, staleness(model, feed.silence, feed.refusals));
   if (!view) return;
   setText(find('seen-by'), feed.isOld ? `data from ${view.name} is ${duration(feed.silence)} old` : `live from ${view.name}`);
   document.title = `${feed.isSilent ? 'No current data' : title(model)} · ${view.cluster}`;
@@ -107,9 +104,12 @@ function run() {
   setTimeout(() => requestAnimationFrame(run), reducedMotion.matches ? 1000 : Math.min(timeline.pixelMs, REDRAW_MS));
 }
 
-find('back').addEventListener('click', () => {
-  feed.goHome();
+find('back').addEventListener('click', async () => {
+  const name = model.name(feed.home);
   find('headline').focus();
+  notify(`Connecting to ${name}…`);
+  const problem = await feed.goHome();
+  notify(problem ? (problem.isRefusal ? `${name} refuses: ${problem.message}.` : `${name} is not responding.`) : '');
 });
 repeat(source, 200);
 feed.start();

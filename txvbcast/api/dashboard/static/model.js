@@ -9,13 +9,15 @@ export class Model {
   samples = []; // time, transactions, flights, mean latency in µs, maximum latency in ms
   periods = new Map();
   view = null;
-  #masterlessAt = -Infinity; // by the browser's clock, when the latest master went
+  #master = null; // the latest one
+  #handoverEndsAt = -Infinity; // by the browser's clock; until then, a missing master is no outage
 
   /**
    * Load the full state after connecting to a node. Earlier data is kept only for the times that the new data does not
    * cover. The node's clock is `ahead` milliseconds ahead of the previous node's.
    */
   replace(update, ahead) {
+    this.#master = null; // that node may have been without one for long
     const samples = this.samples.map(([at, ...work]) => [at + ahead, ...work]);
     const periods = [...this.periods.values()].map((period) => moved({ ...period, until_ms: period.until_ms ?? this.view.now_ms }, ahead));
     this.samples = missing(samples, update.samples);
@@ -36,8 +38,8 @@ export class Model {
     const latest = this.samples.at(-1)?.[0] ?? -Infinity;
     this.samples.push(...update.samples.filter(([at]) => at > latest));
     update.periods.forEach((period) => this.#keep(period));
-    if (update.master === null && this.view?.master) this.#masterlessAt = performance.now();
-    this.view = update;
+    this.view = withoutGuesses(update);
+    this.#followMaster();
     const oldest = update.now_ms - PAST_MS;
     const first = this.samples.findIndex(([at]) => at >= oldest);
     if (first > 0) this.samples.splice(0, first);
@@ -46,19 +48,27 @@ export class Model {
     }
   }
 
-  /** Whether there is no master only because a quorum is electing one, as in a handover. */
+  #followMaster() {
+    const { master, unreachable, reachable_voters, needed, reports_silence } = this.view;
+    this.#master = master ?? this.#master;
+    const isReachable = reports_silence && this.#master !== null && !unreachable.includes(this.#master);
+    if (master !== null) this.#handoverEndsAt = Infinity;
+    else if (!isReachable || reachable_voters < needed) this.#handoverEndsAt = -Infinity;
+    else this.#handoverEndsAt = Math.min(this.#handoverEndsAt, performance.now() + ELECTION_MS);
+  }
+
+  /** Whether there is no master only because of a handover: the last one and a quorum are still reachable. */
   get isElecting() {
-    const { master, reachable_voters, needed } = this.view;
-    return master === null && reachable_voters >= needed && performance.now() - this.#masterlessAt < ELECTION_MS;
+    return this.view.master === null && performance.now() < this.#handoverEndsAt;
   }
 
   /**
    * Return a member's periods from `from` to `now`, including those with the state `unknown`. The current one lasts
-   * until `now` only if `isLive`, and otherwise until the last update.
+   * until `now` only if `isLive`, and otherwise until the last update. It is omitted if the member's state is unknown.
    */
   lane(id, from, now, isLive) {
-    const end = isLive ? null : this.view.now_ms;
-    const known = [...this.periods.values()].filter((each) => each.member === id).map((each) => ({ ...each, until_ms: each.until_ms ?? end }));
+    const end = (period) => (this.member(id)?.state === 'unknown' ? period.since_ms : isLive ? null : this.view.now_ms);
+    const known = [...this.periods.values()].filter((each) => each.member === id).map((each) => ({ ...each, until_ms: each.until_ms ?? end(each) }));
     const unknown = gaps(known, from, now).map(([since_ms, until_ms]) => ({ state: 'unknown', since_ms, until_ms }));
     return [...unknown, ...known];
   }
@@ -88,6 +98,13 @@ export class Model {
     const mean = last.reduce((sum, sample) => sum + sample[2] * sample[3], 0) / flights / 1000;
     return { mean, slowest: Math.max(...last.map((sample) => sample[4])) };
   }
+}
+
+/** A node of 0.13.0 that has no master reports the last standings, however long their members have been silent. */
+function withoutGuesses(update) {
+  if (update.reports_silence || update.master !== null) return update;
+  const isGuess = (member) => member.state === 'normal' && member.node_id !== update.node_id;
+  return { ...update, members: update.members.map((member) => (isGuess(member) ? { ...member, state: 'unknown' } : member)) };
 }
 
 const moved = (period, ahead) => ({

@@ -29,7 +29,18 @@ export function renderSummary(model, actions) {
   setText(find('cluster'), view.cluster);
 }
 
-const hindranceOf = ({ hindrance, needed, voters }) => hindrance || `a quorum needs ${needed} of ${voters} voters`;
+function hindranceOf({ hindrance, needed, voters, reachable_voters }) {
+  return hindrance || (reachable_voters < needed ? `a quorum needs ${needed} of ${voters} voters` : 'no master has been elected');
+}
+
+/** Explain why the data is `ageMs` old. `refusals` has the nodes that respond, but refuse this dashboard. */
+export function staleness(model, ageMs, refusals) {
+  const { view } = model;
+  const refused = refusals.map(({ node_id, problem }) => `${view ? model.name(node_id) : 'The node'} refuses: ${problem.message}.`);
+  if (!view) return `${refused[0] ?? 'The node is not responding.'} Trying again…`;
+  const silent = refusals.some(({ node_id }) => node_id === view.node_id) ? [] : [`${view.name} is not responding.`];
+  return [...silent, ...refused, `This data is ${duration(ageMs)} old. Trying another node…`].join(' ');
+}
 
 /** Describe the connected node's disk, database and adapter problems, and the actions that hosts have failed to apply. */
 function problemsOf({ name, level_wait, disk, adapters, actions, databases }) {
@@ -78,7 +89,7 @@ function dueTimes(model, id) {
 
 export function title(model) {
   const { members } = model.view;
-  const missing = members.filter((member) => member.state !== 'normal').length;
+  const missing = members.filter((member) => !['normal', 'unknown'].includes(member.state)).length;
   return missing ? `${leadership(model)}, ${missing} unavailable` : leadership(model);
 }
 
@@ -102,7 +113,7 @@ function headline(model, others) {
 const allNormal = (nodes) => (nodes === 1 ? 'It is the only member.' : `All ${nodes} members are normal.`);
 
 function sentence(member, actions) {
-  const item = make('li', member.fault ? 'lost' : { inactive: '', catching_up: '', stopped: 'stopped' }[member.state] ?? 'lost');
+  const item = make('li', member.fault ? 'lost' : { inactive: '', catching_up: '', waiting: '', stopped: 'stopped', unknown: 'stopped' }[member.state] ?? 'lost');
   item.append(make('b', '', member.name), ` ${describe(member)}`);
   const time = (moment) => make('span', 'time', timeOf(moment, actions.now()));
   if (member.missed !== null) item.append(' since ', time(member.missed));
@@ -126,6 +137,8 @@ function describe(member) {
   if (member.state === 'inactive') return member.kind ? `is inactive (${kind(member.kind)})` : 'is inactive';
   if (member.state === 'catching_up') return 'is catching up';
   if (member.state === 'stopped') return 'was stopped';
+  if (member.state === 'waiting') return 'is reachable again, and waits for a master';
+  if (member.state === 'unknown') return 'may be down: this node cannot tell without a master';
   if (member.missed) return 'has failed: its absence is overdue';
   if (member.state === 'failed') return 'has failed: it became unreachable without announcing an absence';
   if (member.state === 'unlinked') return 'is unreachable from this node';

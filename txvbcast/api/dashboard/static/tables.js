@@ -3,6 +3,8 @@
 import { find, make, setText, show } from './elements.js';
 import { clock, count, fault, kind, duration, size, state } from './format.js';
 
+const LONG_WORD = /(\S{24,})/u;
+
 export function renderTables(model) {
   const { view } = model;
   for (const element of document.querySelectorAll('.here')) setText(element, view.name);
@@ -29,10 +31,19 @@ function rows(id, found, make, empty) {
   if (empty !== undefined) setText(note, empty);
   note.hidden = found.length > 0;
   section.querySelector('table').hidden = !found.length;
-  show(section.querySelector('tbody'), found, () => found.map(make));
+  show(section.querySelector('tbody'), found, () => found.map((each) => labelled(make(each), section.querySelectorAll('th'))));
 }
 
-const row = (...cells) => make('tr', '', ...cells.map((cell) => (cell instanceof Element && cell.tagName === 'TD' ? cell : make('td', '', cell))));
+/** Give each cell its column's name, which a narrow screen shows in place of the table's head. */
+function labelled(tableRow, heads) {
+  heads.forEach((head, column) => (tableRow.cells[column].dataset.label = head.textContent));
+  return tableRow;
+}
+
+/** Return a cell that breaks only those words that are too long for any column. */
+const cell = (text) => make('td', '', ...String(text).split(LONG_WORD).filter(Boolean).map((part) => (LONG_WORD.test(part) ? make('span', 'long', part) : part)));
+
+const row = (...cells) => make('tr', '', ...cells.map((each) => (each instanceof Element ? each : cell(each))));
 const number = (text) => make('td', 'number', text);
 
 function members(view) {

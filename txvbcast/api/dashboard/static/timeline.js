@@ -147,7 +147,7 @@ export class Timeline {
       this.#label(fault(period.fault), from, to, y, 'lost');
       return;
     }
-    const colour = { inactive: 'inactive', catching_up: 'inactive', stopped: 'soft' }[period.state] ?? 'lost';
+    const colour = { inactive: 'inactive', catching_up: 'inactive', waiting: 'inactive', stopped: 'soft' }[period.state] ?? 'lost';
     const isLate = period.due_ms !== null && (period.until_ms ?? this.now) > period.due_ms + 500;
     this.#block(from, to, y, thick, isLate ? 'late' : colour, period.state);
     this.#label(period.kind ? kind(period.kind) : state(period.state), from, to, y, isLate ? 'late' : colour);
@@ -175,7 +175,7 @@ export class Timeline {
     context.clip(shape);
     context.globalAlpha = 0.4;
     const step = 0.6 * this.em;
-    const slants = { inactive: [1], catching_up: [0] }[standing] ?? [1, -1];
+    const slants = { inactive: [1], catching_up: [0], waiting: [0] }[standing] ?? [1, -1];
     for (const slant of slants) {
       for (let x = from - thick; x < to + thick; x += step) {
         const run = (slant * thick) / 2;
