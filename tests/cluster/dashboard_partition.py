@@ -1,4 +1,4 @@
-"""Check the dashboard while packet filters partition five nodes. This runs in the namespaces of ``machine.isolated``."""
+"""Check the dashboard while packet filters partition five nodes. Run this with ``machine.isolated``."""
 
 import sys
 import unittest
