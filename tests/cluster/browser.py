@@ -1,6 +1,5 @@
 """Headless Chromium for the dashboard tests."""
 
-import base64
 import contextlib
 import os
 import shutil
@@ -141,8 +140,6 @@ class Page:
         """Return whether the timeline shows a member as normal at some time, or None if that time is out of view."""
         return self.browser.execute_script(_LANE_SCRIPT, member, at_unix_s)
 
-    def picture(self, name: str, whole: bool = False) -> None:
-        """Save a picture of the window, or of the ``whole`` page, if ``TXVBCAST_SCREENSHOTS`` is set."""
+    def picture(self, name: str) -> None:
         if folder := os.environ.get("TXVBCAST_SCREENSHOTS"):
-            taken = self.browser.execute_cdp_cmd("Page.captureScreenshot", {"captureBeyondViewport": whole})
-            Path(folder, f"{name}.png").write_bytes(base64.b64decode(taken["data"]))
+            self.browser.save_screenshot(f"{folder}/{name}.png")

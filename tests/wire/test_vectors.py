@@ -26,6 +26,7 @@ SENDER = 3
 _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
+    "AbsenceOver.outcome",
     "AbsenceTraits.snapshot",
     "ClientHello.wants_applied",
     "Committed.failed",
@@ -72,6 +73,7 @@ LATER_FIELDS = {
     "Label.since",
     "LogSummary.tentative",
     "MembersEntry.gap",
+    "Normal.outcome",
     "PeerSettings.duplicates",
     "Pong.applied",
     "ProbeReply.newer",

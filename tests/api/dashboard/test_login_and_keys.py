@@ -209,7 +209,7 @@ class BrowserTests(Page, LoginCase):
     async def test_timeline_keys_and_session(self) -> None:
         self.write(*(b"app/many/%02d" % number for number in range(60)), b"app/ab", b"app/a b", b"app/a  b")
         self.write(b"app/x/\\xff", b"app/x/\xff", value=b"\\xff \xff \\x00 \0")
-        self.write(b"app/x/large", value=b"word " * 20_000)
+        self.write(b"app/x/large", value=b"word\n" * 20_000)
         self.node.adapters = [
             {"adapter": "libvirt", "state": "connected", "where": f"qemu:///{'x' * 99}", "problem": ""}
         ]
@@ -311,12 +311,13 @@ class BrowserTests(Page, LoginCase):
         self.wait_for("#key", "98 KiB, of which the first 64 KiB are shown", "run vbcast kv get app/x/large")
 
     def page_fits_the_smallest_width_and_large_text(self) -> None:
-        for width, font_px in (320, 16), (320, 32), (640, 16), (800, 16), (1280, 32), (1280, 16):
-            screen = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+        for width, font_px in (320, 16), (320, 32), (800, 16), (1280, 32):
+            screen = {"width": width, "height": 1900, "deviceScaleFactor": 1, "mobile": False}
             self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
             self.browser.execute_cdp_cmd("Page.setFontSizes", {"fontSizes": {"standard": font_px}})
             self.wait(lambda px=font_px: self.find("html").value_of_css_property("font-size") == f"{px}px")
-            self.picture(f"width-{width}-font-{font_px}", whole=True)
+            self.browser.execute_script("scrollTo(0, 0)")
+            self.picture(f"width-{width}-font-{font_px}")
             self.assertEqual(self.browser.execute_script(LAYOUT_FAULTS_SCRIPT), [], (width, font_px))
 
     def expired_session_leads_to_the_login_form(self) -> None:

@@ -286,7 +286,8 @@ export class Timeline {
 
   #scale(y, label) {
     this.#line(0, Math.round(y) + 0.5, this.nowX, Math.round(y) + 0.5, 'faint');
-    this.#write(label, this.nowX + 0.5 * this.em, y);
+    if (this.width - this.nowX > 3.5 * this.em) this.#write(label, this.nowX + 0.5 * this.em, y);
+    else this.#write(label, this.width, y, { align: 'right' });
   }
 }
 
