@@ -70,7 +70,7 @@ _REASONS: Final = {
         PeerRequests.queues PendingAbsences.resumed PendingAbsences.roll_calls PendingAbsences.vote_roll_call
         PendingReads.quickest Replica.vms ReplicaContext._unix_offset_us ReplicaContext.links
         SnapshotReceiver._has_rejected SnapshotReceiver._partial_file Snapshotter._reported SoleVoterWarning._voter
-        SoleVoterWarning.table Ticker._omitted_due_s
+        SoleVoterWarning.table Ticker._omitted_due_s PeerCore.reported_outcome
         CorruptionCheck._hashed DatabaseChecksums.results DatabaseChecksums.tables DatabaseResults DatabaseScans._names
         FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported CorruptionCheck.on_demand
         CorruptionCheck._plain_hashed CorruptionCheck._plain_due_since_s PlainChecksums PlainResults
