@@ -21,7 +21,7 @@ from txvbcast.core.base.inputs import Identity
 from txvbcast.core.disks.newer_logs import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
-from txvbcast.node.driver import Driver
+from txvbcast.node.peer_links import PeerLinks
 from txvbcast.store import corrupt_files, database, quarantine, segments
 from txvbcast.store.sqlite import inspect
 from txvbcast.wire.messages import LEVEL
@@ -128,13 +128,13 @@ class RepairedTests(RepairCase):
         await self.start_with_data()
         lose_database(await self.stop(3))
         stated = []
-        peer_up = Driver.peer_up
+        peer_up = PeerLinks.peer_up
 
-        def record(driver: Driver, peer: int, identity: Identity, *args: Any, **kwargs: Any) -> None:
+        def record(links: PeerLinks, peer: int, identity: Identity, *args: Any, **kwargs: Any) -> None:
             stated.extend([identity.hold_level] if peer == 3 else [])
-            peer_up(driver, peer, identity, *args, **kwargs)
+            peer_up(links, peer, identity, *args, **kwargs)
 
-        self.patch(Driver, "peer_up", record)
+        self.patch(PeerLinks, "peer_up", record)
         self.restart(3)
         await self.assert_repaired(3)
         self.assertEqual(set(stated), {LEVEL - 1})

@@ -118,6 +118,11 @@ class Page:
             field.clear()
             field.send_keys(text)
 
+    def paste(self, name: str, text: str) -> None:
+        """Replace the text of a field at once."""
+        script = "arguments[0].value = arguments[1]; arguments[0].dispatchEvent(new Event('input', { bubbles: true }))"
+        self.browser.execute_script(script, self.browser.find_element(By.NAME, name), text)
+
     def press(self, *keys: str) -> None:
         self.browser.switch_to.active_element.send_keys(*keys)
 
