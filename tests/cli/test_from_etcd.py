@@ -12,7 +12,7 @@ from tests.api.etcd.dbfile.samples import database, lease, put, recorded, restor
 from tests.cli.cli_case import StoreCase
 from tests.cli.test_backup import BackupCase
 from txvbcast.api.etcd.dbfile import buckets
-from txvbcast.cli.hosts import host
+from txvbcast.cli.hosts import host, node_service
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import json_stream
 from txvbcast.config import Config, KvConfig
@@ -83,8 +83,8 @@ class RestoreTests(BackupCase):
         base, claim = claim_base_port(1)
         self.addCleanup(claim.close)
         started: list[Config] = []
-        self.patch(host.Host, "has_service", True)
-        self.patch(host, "_systemctl", lambda verb, config, problem: started.append(config))
+        self.patch(node_service, "has_service", lambda host: True)
+        self.patch(node_service, "_systemctl", lambda verb, config, problem: started.append(config))
         restore = ("restore", self.file(SNAPSHOT), "--host", "127.0.0.1", "--port", str(base + 10), "--home")
         self.assertTrue((await self.to_json(*restore, str(self.folder / "fits")))["started"])
         plan, small = host.Host.plan, KvConfig(quota_bytes=5)

@@ -26,8 +26,9 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.api.etcd.proto.messages import User
-from txvbcast.cli.hosts.host import Host, node_at
+from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.hosts.join_etcd import JoiningPort
+from txvbcast.cli.hosts.ports import node_at
 from txvbcast.cli.hosts.takeover import EtcdSource
 from txvbcast.client import Unreachable, blocking
 from txvbcast.config import EtcdConfig

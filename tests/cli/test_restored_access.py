@@ -15,8 +15,9 @@ from txvbcast.cli.backups.backup import backup_warnings
 from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.cli.backups.etcd_accounts import ImportedAccounts
 from txvbcast.cli.backups.restored_access import restored_port
-from txvbcast.cli.hosts import host as host_module
-from txvbcast.cli.hosts.host import Host, node_at
+from txvbcast.cli.hosts import node_service
+from txvbcast.cli.hosts.host import Host
+from txvbcast.cli.hosts.ports import node_at
 from txvbcast.cli.main import root
 from txvbcast.config import EtcdConfig
 from txvbcast.core.base.compacted_prefix import CompactedPrefix
@@ -125,8 +126,8 @@ class RestoreTests(SynchronousTestCase):
         self.assertTrue(self.host.config().etcd.admit_certificates)
 
     def test_service_is_not_started_with_a_policy_that_may_be_outdated(self) -> None:
-        self.patch(Host, "has_service", True)
-        self.patch(host_module, "_systemctl", lambda verb, config, problem: None)
+        self.patch(node_service, "has_service", lambda host: True)
+        self.patch(node_service, "_systemctl", lambda verb, config, problem: None)
         for offer, is_started in ((self.offer(), True), (None, False)):
             self.host = Host(self.folder / f"home-{is_started}")
             result = self.restore(offer, "--keep-access", "--from-etcd", self.etcd.file, "--json")

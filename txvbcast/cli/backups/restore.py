@@ -27,18 +27,12 @@ from txvbcast.cli.hosts.create import (
     port_option,
     restored_cluster,
 )
-from txvbcast.cli.hosts.host import (
-    Host,
-    home_option,
-    listen_option,
-    refusing,
-    start_option,
-    systemd_option,
-    warn_about_quota,
-    warn_if_loopback,
-)
+from txvbcast.cli.hosts.host import Host, refusing
 from txvbcast.cli.hosts.manager_databases import AFTER_RESTORE
+from txvbcast.cli.hosts.options import home_option, listen_option, start_option, systemd_option
+from txvbcast.cli.hosts.outcome import start_and_report, warn_about_quota
 from txvbcast.cli.hosts.ownership import keeping_owner
+from txvbcast.cli.hosts.ports import warn_if_loopback
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.hosts.takeover import ReadEtcd, print_dry_run, takeover_options
 from txvbcast.cli.session import NODE_ID, json_command
@@ -178,7 +172,7 @@ def restore(
         summary += f"\n{AFTER_RESTORE}"
     exceeds_quota = from_etcd is not None and from_etcd.exceeds_quota
     no_start = no_start or exceeds_quota or is_policy_in_doubt(origin, keep_access)
-    host.start(config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)
+    start_and_report(host, config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)
 
 
 @contextmanager

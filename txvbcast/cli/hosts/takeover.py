@@ -12,7 +12,8 @@ import attrs
 import click
 
 from txvbcast.cli.atomic_file import atomic_write, second_output
-from txvbcast.cli.hosts.host import Host, home_option, refusing
+from txvbcast.cli.hosts.host import Host, refusing
+from txvbcast.cli.hosts.options import home_option
 from txvbcast.cli.session import json_command
 from txvbcast.config.file import read_bytes
 from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS, EtcdCertificates
