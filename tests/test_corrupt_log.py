@@ -11,8 +11,10 @@ from tests.embedded_case import RecordingObserver, reactor
 from tests.test_repair import RepairCase, flip_payload
 from txvbcast.config import QuorumConfig
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.store import backups, database, database_open
 from txvbcast.store.backups import Backups
+from txvbcast.store.last_backup import LastBackup
 from txvbcast.store.verify import verify
 
 #: The filler moves the end of the log to a later block. The last block is written again with each entry.
@@ -79,7 +81,8 @@ class CorruptLogTests(RepairCase):
 
     async def back_up(self) -> bytes:
         driver = self.services[0].driver
-        backup, data = Backups(self.configs[0], driver, driver._store, reactor).begin(without_quorum=False), b""
+        last = LastBackup(self.configs[0].data_dir, DiskCalls(reactor))
+        backup, data = Backups(self.configs[0], driver, driver._store, reactor, last).begin(without_quorum=False), b""
         try:
             while chunk := await backup.read():
                 data += chunk

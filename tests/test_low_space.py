@@ -5,7 +5,9 @@ from twisted.internet import reactor
 from tests.test_repair import RepairCase
 from txvbcast.errors import StoreError
 from txvbcast.node.snapshots.free_space import InsufficientSpace
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.store.backups import Backups
+from txvbcast.store.last_backup import LastBackup
 from txvbcast.store.snapshot_files import DIRECTORY_NAME
 from txvbcast.store.space import Space
 
@@ -22,7 +24,8 @@ class LowSpaceTests(RepairCase):
         await self.start()
         await self.rewrite()
         driver = self.services[0].driver
-        backups = Backups(self.configs[0], driver, driver._store, reactor)
+        last = LastBackup(self.configs[0].data_dir, DiskCalls(reactor))
+        backups = Backups(self.configs[0], driver, driver._store, reactor, last)
         slow, pinned = backups.begin(False), [*(self.configs[0].data_dir / DIRECTORY_NAME).iterdir()]
         self.addCleanup(slow.close)
         await self.rewrite()

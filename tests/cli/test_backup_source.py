@@ -31,6 +31,8 @@ class BackupNode(FakeNode):
         self.applied = seq
         self.wait = FakeWait()
         self._has_quorum = has_quorum
+        self.header = title(seq)
+        self.saved: list[float] = []
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         return succeed(self.applied) if self._has_quorum else fail(NoQuorum("this node knows of no master"))
@@ -42,15 +44,14 @@ class BackupNode(FakeNode):
         return self.wait
 
     def begin(self, without_quorum: bool) -> FakeBackup:
-        marked = msgspec.structs.replace(title(self.applied), without_quorum=without_quorum)
+        marked = msgspec.structs.replace(self.header, seq=self.applied, without_quorum=without_quorum)
         return FakeBackup(pack(marked, (), pieces(1, self.applied)))
 
+    async def record_saved(self, made_unix_s: float) -> None:
+        self.saved.append(made_unix_s)
 
-class BackupSourceTests(BackupCase):
-    def setUp(self) -> None:
-        super().setUp()
-        self.path = str(self.folder / "backup")
 
+class BackupNodesCase(BackupCase):
     def serve(self, *nodes: BackupNode) -> str:
         """Serve the nodes over HTTP, and return their addresses as ``--node`` takes them."""
         urls = []
@@ -59,6 +60,12 @@ class BackupSourceTests(BackupCase):
             self.addCleanup(http.close)
             urls.append(f"http://127.0.0.1:{self.listen(http.site)}")
         return ",".join(urls)
+
+
+class BackupSourceTests(BackupNodesCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.path = str(self.folder / "backup")
 
     async def test_node_with_a_quorum_is_preferred_to_earlier_ones_without(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(0, False), BackupNode(104, True))
@@ -90,6 +97,11 @@ class BackupSourceTests(BackupCase):
         code, stdout, stderr = await self.run_here("--json", "backup", self.path, node=nodes)
         self.assertEqual((code, json.loads(stdout)["seq"], "warning" in json.loads(stdout)), (0, 6, False))
         self.assertRegex(stderr, "its database differs")
+
+    async def test_saved_backup_is_reported_only_to_the_node_that_sent_it(self) -> None:
+        nodes = self.outvoted(3), BackupNode(6, True, True)
+        await self.run_here("backup", self.path, node=self.serve(*nodes))
+        self.assertEqual([each.saved for each in nodes], [[], [7.25]])
 
     async def test_source_that_stops_gives_way_to_another_node(self) -> None:
         first = BackupNode(3, True)

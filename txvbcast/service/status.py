@@ -45,6 +45,7 @@ def status_details(
         "hooks": components.hooks.documents(with_output),
         "actions": node.actions.to_json() if isinstance(node, RunningNode) else [],
         "disk": None if disk is None else disk.to_json(),
+        "backup_age_ms": node.last_backup.age_ms() if isinstance(node, RunningNode) else None,
         "slowness": node.slowness.to_json() if isinstance(node, RunningNode) else None,
         "configuration_differs": network.difference,
         "awaited_permit": None if permit is None else str(permit),

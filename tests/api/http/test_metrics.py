@@ -134,11 +134,15 @@ class MetricsTests(unittest.SynchronousTestCase):
         found = [samples[(f"txvbcast_receive_{name}_seconds",)] for name in ("lag", "lag_limit")]
         self.assertEqual(found, [12.3, 5.0])
 
+    def test_age_of_the_last_backup_is_in_seconds(self) -> None:
+        self.node.document["backup_age_ms"] = 1500
+        self.assertEqual(self.samples()["txvbcast_backup_age_seconds",], 1.5)
+
     def test_every_metric_with_data_has_samples(self) -> None:
         names = {name for name, *_ in self.samples()}
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
         expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
-        expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
+        expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected", "txvbcast_backup_age_seconds"}
         expected |= {"txvbcast_database_comparison_overdue", "txvbcast_manager_snapshots_differ"}
         expected |= {f"txvbcast_database_{name}" for name in ("available", "pending_seconds", "incidents_total")}
         expected |= {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining", "absent")}
@@ -275,8 +279,8 @@ class ExampleTests(unittest.SynchronousTestCase):
 
     @extended
     def test_alert_rules_pass_their_promtool_tests(self) -> None:
-        self.promtool("check", "rules", "alerts.yml")
-        self.promtool("test", "rules", "alerts_test.yml")
+        self.promtool("check", "rules", "alerts.yml", "backup_alerts.yml")
+        self.promtool("test", "rules", "alerts_test.yml", "backup_alerts_test.yml")
 
     @extended
     def test_configuration_has_valid_syntax(self) -> None:

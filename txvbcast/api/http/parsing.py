@@ -70,6 +70,12 @@ class EstimateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expected_ms: ExpectedMs
 
 
+class SavedBackupBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of ``POST /v1/backup/saved``."""
+
+    made: Annotated[float, msgspec.Meta(ge=0)]
+
+
 class MasterBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /v1/master``."""
 

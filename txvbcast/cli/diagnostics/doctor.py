@@ -12,7 +12,7 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.diagnostics.cluster_checks import of_cluster, of_settings
 from txvbcast.cli.diagnostics.data_checks import of_data, of_incidents
-from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows
+from txvbcast.cli.diagnostics.dump_checks import of_copies, of_initial_rows, of_last_backup
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding, lines
 from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.diagnostics.identity_checks import of_duplicates, of_machine_id
@@ -129,6 +129,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += of_disk_size(status)
     findings += _snapshots(status)
     findings += of_copies(status["state_on_disk"])
+    findings += of_last_backup(status["backup_age_ms"])
     findings += of_initial_rows(status["databases"])
     findings += map(_database, status["databases"])
     findings += of_incidents(status["databases"])
