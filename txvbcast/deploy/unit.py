@@ -67,12 +67,14 @@ def package_unit(twistd: Path, configs: Path, user: str, data: Path = Path("/var
 
 
 def service_units(programs: Path, configs: Path, data: Path, user: str) -> dict[str, str]:
-    """Return the template unit and the units that renew its certificate, by file name."""
+    """Return the template unit and the units that renew its certificate and take backups, by file name."""
     config = _inside(_argument(configs), "%i.yaml")
     renew = f"{_quoted(str(programs / 'vbcast'))} cert renew --if-due --config {config}"
     return {
         "txvbcast-renew@.service": _RENEW_SERVICE.format(command=renew),
         "txvbcast-renew@.timer": _RENEW_TIMER,
+        "txvbcast-backup.service": _BACKUP_SERVICE.format(vbcast=_argument(programs / "vbcast")),
+        "txvbcast-backup.timer": _BACKUP_TIMER,
         TEMPLATE_NAME: package_unit(programs / "twistd", configs, user, data),
     }
 
@@ -165,4 +167,39 @@ PartOf=txvbcast@%i.service
 [Timer]
 OnActiveSec=1min
 OnUnitActiveSec=1h
+"""
+
+_BACKUP_SERVICE: Final = """\
+[Unit]
+Description=Back up the txvbcast cluster
+# At boot, wait for this host's node.
+After=multi-user.target
+
+[Service]
+Type=oneshot
+# Override these with 'systemctl edit txvbcast-backup'. Another directory must exist.
+# If this host does not run exactly one node, also set VBCAST_NODE.
+Environment=DIRECTORY=/var/backups/txvbcast KEEP=7
+ExecStartPre=/bin/mkdir -p -m 0700 /var/backups/txvbcast
+# The hosts take turns under a lock. A cluster that grants none, as when its store is full, still needs its backup.
+ExecStart=/bin/sh -c '"$$0" kv lock --wait 6h txvbcast-backup -- "$$0" "$$@" || exec "$$0" "$$@"' \\
+    {vbcast} backup --keep ${{KEEP}} -- ${{DIRECTORY}}
+SyslogIdentifier=txvbcast-backup
+# A run that hangs must not prevent the next one.
+TimeoutStartSec=23h
+"""
+
+_BACKUP_TIMER: Final = """\
+[Unit]
+Description=Back up the txvbcast cluster daily
+
+[Timer]
+OnCalendar=daily
+# Each host has its own time, which is the same every day.
+RandomizedDelaySec=6h
+FixedRandomDelay=true
+Persistent=true
+
+[Install]
+WantedBy=timers.target
 """

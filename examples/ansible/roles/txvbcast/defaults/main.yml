@@ -10,6 +10,8 @@ txvbcast_listen: "{{ txvbcast_address }}"
 txvbcast_settings: {}
 # The nodes for which the role runs 'vbcast platform setup': new, all or none.
 txvbcast_setup_platform: new
+# true enables the daily backup timer, false disables it, and null leaves it as it is.
+txvbcast_backup_timer: null
 # The addresses of former hosts, whose members are to be removed.
 txvbcast_retired: []
 # The limit for each wait, also for dpkg's lock, and the announced duration of a restart.

@@ -7,9 +7,11 @@
       - txvbcast_retired is not string
       - txvbcast_address not in txvbcast_retired
       - txvbcast_setup_platform in ['new', 'all', 'none']
+      - txvbcast_backup_timer is none or txvbcast_backup_timer | string | lower in ['true', 'false', 'yes', 'no']
     fail_msg: >-
       The role needs 'serial: 1', txvbcast_package, a mapping in txvbcast_settings, a list in txvbcast_retired that
-      has no current host, and new, all or none in txvbcast_setup_platform.
+      has no current host, new, all or none in txvbcast_setup_platform, and true, false or null in
+      txvbcast_backup_timer.
     quiet: true
 
 - name: Look for this host's node
@@ -42,6 +44,10 @@
 - name: Configure and start the node
   ansible.builtin.include_tasks: settings.yml
   when: txvbcast_config | length > 0  # with --check, a new host still has none
+
+- name: Set up the daily backups
+  ansible.builtin.include_tasks: backup.yml
+  when: txvbcast_backup_timer is not none
 
 - name: Finish on the last host
   when: inventory_hostname == ansible_play_hosts_all | last and txvbcast_config | length > 0
