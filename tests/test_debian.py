@@ -139,6 +139,7 @@ class DebianTests(unittest.TestCase):
         self.check_installation()
         self.check_host_without_python()
         self.check_upgrade()
+        self.check_backup_timer()
         self.check_watcher()
         self.check_sandbox_and_logind()
         self.check_clone()
@@ -197,6 +198,26 @@ class DebianTests(unittest.TestCase):
         self.assertEqual(self.disk_id(), disk)
         self.assertEqual(self.service("ActiveState", "txvbcast@stopped"), "inactive")
         run("systemctl disable txvbcast@stopped")
+
+    def check_backup_timer(self) -> None:
+        """The manual's command enables the timer. Its service waits for the lock, and keeps the newest files."""
+        run, timer = self.host.run, "txvbcast-backup.timer"
+        self.assertEqual(self.service("UnitFileState", timer), "disabled")
+        run("systemd-analyze verify /lib/systemd/system/txvbcast-backup.*")
+        run(re.findall(f"(?m)^host1# (.*{timer})$", (ROOT / "docs/operations/backup-restore.md").read_text())[0])
+        self.assertEqual(self.service("ActiveState", timer), "active")
+        override = "/etc/systemd/system/txvbcast-backup.service.d/override.conf"
+        run(f"install -D <(printf '[Service]\\nEnvironment=KEEP=1') {override}; systemctl daemon-reload")
+        queued = "until [ $(vbcast kv list --prefix txvbcast-backup/ | grep -c backup/) = 2 ]; do sleep 0.2; done"
+        waits = f'systemctl start --no-block txvbcast-backup; {queued}; test -z "$(ls /var/backups/txvbcast)"'
+        run(f"vbcast kv lock txvbcast-backup -- sh -ec {shlex.quote(waits)}")
+        self.host.wait("systemctl show --value --property ActiveState txvbcast-backup | grep -x inactive")
+        (first,) = run("ls /var/backups/txvbcast").split()
+        (second,) = run("systemctl start txvbcast-backup; ls /var/backups/txvbcast").split()
+        self.assertNotEqual(first, second)
+        run("systemctl restart txvbcast@node1")
+        self.assert_serves()
+        self.assertIn("the last complete backup", run("vbcast doctor || true"))
 
     def check_watcher(self) -> None:
         """The watcher is off, until the manual's commands start it. It runs on through the following steps."""
@@ -294,10 +315,12 @@ class DebianTests(unittest.TestCase):
         self.assertNotIn("warning", run("dpkg --remove txvbcast"))
         self.assertEqual(self.service("ActiveState"), "inactive")
         self.assertEqual(self.service("ActiveState", "txvbcast-renew@node1.timer"), "inactive")
+        self.assertEqual(self.service("ActiveState", "txvbcast-backup.timer"), "inactive")
         self.assertEqual(self.service("ActiveState", WATCHER), "inactive")
         run("test ! -e /usr/lib/txvbcast; test -e /etc/txvbcast/node1.yaml; test -e /var/lib/txvbcast/node1/log.sqlite")
         self.install(self.package)
         self.assert_serves()
+        self.assertEqual(self.service("ActiveState", "txvbcast-backup.timer"), "active")
 
     def check_purge(self) -> None:
         """A purge sets the node aside, and the manual's commands put it back."""
