@@ -21,6 +21,7 @@ from txvbcast.api.http.metrics import METRICS
 #: Metrics that have no samples unless a disk is filling up, an external resource manager, a database or a file of
 #: the etcd port is configured, an action has run, or a manager's snapshots differ.
 RARE = {
+    "txvbcast_backup_age_seconds",
     "txvbcast_etcd_certificate_valid_seconds",
     "txvbcast_etcd_client_ca_valid_seconds",
     "txvbcast_disk_full_in_seconds",
