@@ -125,7 +125,7 @@ class NodeTests(DoctorCase):
     async def test_age_of_the_last_backup_is_given_and_is_never_a_warning(self) -> None:
         await self.expect(OK, "backup", "none is recorded")
         self.change_status(backup_age_ms=72 * 3_600_000)
-        await self.expect(OK, "backup", "from this node is 3d old")
+        await self.expect(OK, "backup", "from this node is 72h old")
 
     async def test_unreachable_node_is_a_problem_and_the_machine_is_still_checked(self) -> None:
         found = await self.findings(3, node="http://127.0.0.1:1")
