@@ -207,7 +207,7 @@ class DebianTests(unittest.TestCase):
         run(re.findall(f"(?m)^host1# (.*{timer})$", (ROOT / "docs/operations/backup-restore.md").read_text())[0])
         self.assertEqual(self.service("ActiveState", timer), "active")
         override = "/etc/systemd/system/txvbcast-backup.service.d/override.conf"
-        run(f"install -D <(printf '[Service]\\nEnvironment=KEEP=1') {override}; systemctl daemon-reload")
+        run(f"install -D -m 644 <(printf '[Service]\\nEnvironment=KEEP=1') {override}; systemctl daemon-reload")
         queued = "until [ $(vbcast kv list --prefix txvbcast-backup/ | grep -c backup/) = 2 ]; do sleep 0.2; done"
         waits = f'systemctl start --no-block txvbcast-backup; {queued}; test -z "$(ls /var/backups/txvbcast)"'
         run(f"vbcast kv lock txvbcast-backup -- sh -ec {shlex.quote(waits)}")
