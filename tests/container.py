@@ -27,7 +27,7 @@ echo $$ >/run/cgroup/$1/cgroup.procs
 mount -t tmpfs tmpfs /sys/fs/cgroup
 unshare --cgroup mount -t cgroup2 none /sys/fs/cgroup
 mount -o remount,size=2g /run
-mount -t overlay overlay -o lowerdir=/,upperdir=/run/upper,workdir=/run/work /run/root
+mount -t overlay overlay -o lowerdir="$2",upperdir=/run/upper,workdir=/run/work /run/root
 cd /run/root
 rm -rf etc/systemd/system/* etc/fstab etc/machine-id etc/txvbcast var/lib/txvbcast var/lib/dbus/machine-id
 rm -f usr/sbin/policy-rc.d  # container images use it to keep packages from starting services
@@ -60,14 +60,15 @@ class Container:
     """A copy of this machine with its own files, processes, network and systemd.
 
     :param log: the file for the output of ``systemd-nspawn``.
+    :param root: the root file system to copy instead of this machine's.
     """
 
-    def __init__(self, log: Path) -> None:
+    def __init__(self, log: Path, root: Path = Path("/")) -> None:
         self._log = log
         self._cgroup = f"txvbcast-test-{uuid.uuid4().hex}"
         self._init = 0
         with log.open("w") as output:
-            command = machine.isolated("sh", "-ec", _BOOT, "sh", self._cgroup)
+            command = machine.isolated("sh", "-ec", _BOOT, "sh", self._cgroup, str(root))
             self._outer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 
     def wait_for_boot(self) -> None:

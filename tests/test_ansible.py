@@ -15,7 +15,7 @@ from typing import Any, Final
 import yaml
 from twisted.trial import unittest
 
-from tests import ROOT, child_timeouts, container, test_debian
+from tests import ROOT, child_timeouts, container, debian_package
 from tests.released.trees import LAST_RELEASE, extract
 from tests.tiers import extended, thorough
 from tests.tools import tool
@@ -184,23 +184,16 @@ class HostsCase(AnsibleCase):
 
     def setUp(self) -> None:
         super().setUp()
-        if missing := test_debian.lack():
+        if missing := debian_package.lack():
             raise unittest.SkipTest(missing)
         extract(self.folder / "released", LAST_RELEASE)
-        self.old, self.new = self.build(self.folder / "released", "old"), self.build(ROOT, "new")
+        self.old = debian_package.build(self.folder / "old", self.folder / "released")
+        self.new = debian_package.build(self.folder / "new")
         self.variables: dict[str, Any] = {"txvbcast_package": str(self.old), "txvbcast_settings": CALM}
         self.addresses = {f"host{k}": f"192.0.2.{k}" for k in range(1, self.host_count + 1)}
         self.hosts = {name: self.boot(name) for name in self.addresses}
         for name, host in self.hosts.items():
             host.plug_into(self.hosts["host1"], self.addresses[name])
-
-    def build(self, tree: Path, name: str) -> Path:
-        environment = {**os.environ, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
-        built = child_timeouts.run(
-            ["bash", tree / "scripts/deb", self.folder / name], RUN_S, text=True, env=environment
-        )
-        self.assertEqual(built.returncode, 0, built.stderr)
-        return Path(built.stdout.splitlines()[-1])
 
     def boot(self, name: str) -> container.Container:
         """Start a host, and write the program with which Ansible enters it instead of ssh."""

@@ -7,7 +7,6 @@ mmdebstrap, and cached in ``$XDG_CACHE_HOME/txvbcast-tests``.
 import json
 import os
 import platform
-import re
 import shutil
 import socket
 import subprocess
@@ -29,10 +28,9 @@ GENERATION_FILE: Final = "/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw
 TIMEOUT_S: Final = 600
 
 SHELL_PORT: Final = 1023
-#: The package's interpreter. The guest's own ``python3`` may be too old for this checkout's syntax.
+#: The package's interpreter, which is the guest's only one.
 PYTHON: Final = "/usr/lib/txvbcast/bin/python3"
-#: ``python3`` brings the shared libraries that an interpreter built from source needs.
-_PACKAGES: Final = "systemd-sysv,udev,kmod,qemu-guest-agent,python3,adduser,tiny-initramfs,linux-image-cloud-amd64"
+_PACKAGES: Final = "systemd-sysv,udev,kmod,qemu-guest-agent,adduser,tiny-initramfs,linux-image-cloud-amd64"
 #: Without address randomization, QEMU can reuse the code that it has translated for an earlier process.
 KERNEL_ARGUMENTS: Final = (
     "root=/dev/vda rw net.ifnames=0 console=ttyS0 quiet systemd.journald.forward_to_console=1 "
@@ -54,14 +52,12 @@ _FILES: Final = {
     "etc/systemd/system/shell@.service": "[Service]\nUser=root\nExecStart=/bin/sh\nStandardInput=socket\n",
 }
 
-#: Installs the package outside the guest, where compiling its bytecode takes seconds instead of minutes.
-_INSTALL: Final = f"""\
+#: Installs the package outside the guest, where that takes seconds instead of minutes.
+_INSTALL: Final = """\
 unset TMPDIR  # the directory does not exist in the guest
 cp "$2" "$1/txvbcast.deb"
 chroot "$1" sh -ec '
     dpkg --install /txvbcast.deb; rm /txvbcast.deb
-    library=$({PYTHON} -c "import os; print(os.path.dirname(os.__file__))")
-    {PYTHON} -m compileall -q -x "/(test|site-packages)/" "$library"
     systemctl enable systemd-networkd shell.socket; systemctl mask timers.target getty.target
     mktirfs -o /boot/tiny.img -m no -M no --include-modules=virtio_pci,virtio_blk $(ls /lib/modules)'
 """
@@ -72,10 +68,11 @@ def _run(*command: object) -> None:
     assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
 
 
-def base_system(python_packages: list[str]) -> Path:
-    """Return the directory with the base system, building it if it is not cached."""
-    packages = ",".join([_PACKAGES, *python_packages])
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+def base_system(release: str, packages: str) -> Path:
+    """Return the directory with a minimal Debian system, building it if it is not cached.
+
+    :param packages: the packages to add, separated by commas.
+    """
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "txvbcast-tests"
     cache.mkdir(parents=True, exist_ok=True)
     folder = cache / f"{release}-{zlib.crc32(packages.encode()):08x}"
@@ -90,15 +87,7 @@ def base_system(python_packages: list[str]) -> Path:
 def build_image(folder: Path, package: Path) -> None:
     """Write the kernel, initramfs and disk of a guest with ``package`` installed to ``folder``."""
     root = folder / "root"
-    control = subprocess.check_output(["dpkg-deb", "--field", package], text=True)
-    (depends,) = re.findall("(?m)^Depends: (.*)", control)
-    python_packages = [name for name in depends.split(", ") if "python" in name]
-    _run("cp", "--archive", base_system(python_packages), root)
-    if not python_packages:
-        (python,) = re.findall(r"needs Python \S+ at\s+(\S+)\.", control)
-        prefix = Path(python).parents[1]
-        (parent := root / prefix.parent.relative_to("/")).mkdir(parents=True, exist_ok=True)
-        _run("cp", "--archive", prefix, parent)
+    _run("cp", "--archive", base_system(platform.freedesktop_os_release()["VERSION_CODENAME"], _PACKAGES), root)
     for name, text in _FILES.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).unlink(missing_ok=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 from twisted.trial import unittest
 
-from tests import ROOT
+from tests import ROOT, debian_package
 from tests.blackbox import machine
 from tests.cluster import debian_guest
 
@@ -23,9 +23,7 @@ class GuestCase(unittest.TestCase):
         if os.geteuid() != 0 or not all(map(shutil.which, debian_guest.PROGRAMS)):
             raise unittest.SkipTest(f"needs root and {', '.join(debian_guest.PROGRAMS)}")
         folder = Path(self.mktemp()).absolute()
-        built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
-        self.assertEqual(built.returncode, 0, built.stderr)
-        debian_guest.build_image(folder, Path(built.stdout.splitlines()[-1]))
+        debian_guest.build_image(folder, debian_package.build(folder))
         command = machine.isolated(sys.executable, "-m", module, str(folder))
         with (folder / "steps.log").open("w") as log:
             done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)

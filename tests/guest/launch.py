@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from tests import ROOT
+from tests import ROOT, debian_package
 from tests.adapters import libvirt_daemons
 from tests.blackbox import machine
 from tests.cluster import debian_guest
@@ -44,8 +44,7 @@ def _build_image(image: Path) -> None:
     log(f"building the package and the guest in {image}")
     image.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=image) as name:
-        package = subprocess.check_output([ROOT / "scripts/deb", name], text=True).splitlines()[-1]
-        debian_guest.build_image(Path(name), Path(package))
+        debian_guest.build_image(Path(name), debian_package.build(Path(name)))
         for file in ("vmlinuz", "initrd.img", "disk.img"):  # the disk is last, because it marks a complete image
             Path(name, file).replace(image / file)
 

@@ -680,7 +680,7 @@ class ArgumentTests(unittest.TestCase):
         words = [sys.executable, "-c", program, "watch", "libvirt", "--node", "127.0.0.1:1", "web1=node1"]
         ran = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(ran.returncode, ExitCode.USAGE)
-        self.assertIn("install libvirt-python, or build the Debian package with libvirt-dev", ran.stderr)
+        self.assertIn("install libvirt0 for the Debian package, or else libvirt-python", ran.stderr)
 
     def test_sources_differ_between_daemons_and_fit_into_request(self):
         daemons = [(name, uri) for name in ("a", "a[", "a-", "h" * 64, "h" * 63) for uri in (DEFAULT_URI, "test:///")]

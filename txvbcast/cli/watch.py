@@ -50,7 +50,7 @@ def libvirt(session: CommandSession, uri: str, pairs: Sequence[str]) -> None:
     try:
         import_module("libvirt")
     except ImportError as error:
-        remedy = "install libvirt-python, or build the Debian package with libvirt-dev; see docs/adapters/libvirt.md"
+        remedy = "install libvirt0 for the Debian package, or else libvirt-python; see docs/adapters/libvirt.md"
         raise CommandError("bad-request", f"cannot load libvirt's Python module: {error}; {remedy}") from error
     from txvbcast.watcher import platforms, process  # imported late: they are slow to load
 
