@@ -5,9 +5,7 @@ import os
 import re
 import runpy
 import shlex
-import shutil
 import subprocess
-import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -15,27 +13,30 @@ import click
 from twisted.trial import unittest
 
 from tests import ROOT, container
-from tests.adapters.libvirt_daemons import libvirt
+from tests.debian_package import WATCHER, HostCase, build, code_blocks
 from tests.tiers import extended
 
 UUID: Final = "/sys/class/dmi/id/product_uuid"
-WATCHER: Final = "txvbcast-watch-libvirt.service"
+PYTHON: Final = "/usr/lib/txvbcast/bin/python3"
+
+#: Uses the parts of Python that have paths compiled in.
+USE_PYTHON: Final = """\
+import curses, importlib, pathlib, ssl, sys, uuid, zoneinfo
+import libvirt
+for module in pathlib.Path(ssl.__file__).with_name("lib-dynload").iterdir():
+    importlib.import_module(module.name.partition(".")[0])
+assert sys.version_info[:2] == (3, 15), sys.version
+assert len(ssl.create_default_context().get_ca_certs()) == 1
+assert "/usr/share/zoneinfo" in zoneinfo.TZPATH
+curses.setupterm("xterm")
+uuid.uuid1()
+libvirt.open("test:///default")
+"""
 
 
 def recipe(platform: str) -> list[str]:
-    """Return the code blocks of a watcher's set-up, without ``sudo``."""
-    section = (ROOT / f"docs/adapters/{platform}.md").read_text().partition("## Set-up")[2].partition("\n## ")[0]
-    return re.findall("(?s)```[a-z]*\n(.*?)```\n", section.replace("sudo ", ""))
-
-
-def lack() -> str:
-    """Return why this machine cannot run the test, or an empty string if it can."""
-    missing = [name for name in ("dpkg-deb", "adduser", "pkaction") if shutil.which(name) is None]
-    if libvirt is None:
-        missing.append("the Python module libvirt")
-    if missing:
-        return f"not installed: {', '.join(missing)}"
-    return container.lack()
+    """Return the code blocks of a watcher's set-up."""
+    return code_blocks(f"adapters/{platform}.md", "Set-up")
 
 
 def last_stage(containerfile: str) -> dict[str, str]:
@@ -75,77 +76,81 @@ class ManPageTests(unittest.SynchronousTestCase):
         self.assertTrue(page.endswith(".SH SEE ALSO\n\\fBvbcast\\-keys\\fR(1)\n"), page)
 
 
-class InterpreterTests(unittest.SynchronousTestCase):
-    def test_interpreter_that_the_service_could_not_run_is_refused(self) -> None:
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory(dir="/dev/shm")))
-        python = Path(self.mktemp()).absolute()
-        for path, reason in (
-            ("/root/.pyenv/bin/python3", "its sandbox hides that directory"),
-            ("/home/user/bin/python3", "its sandbox hides that directory"),
-            ("/opt/it's/python3", "do not support a character"),
-            (shutil.copy("/bin/true", folder), f"{folder} is closed to other users"),
+class RelocationTests(unittest.SynchronousTestCase):
+    def relocated(self, content: bytes) -> bytes:
+        function = runpy.run_path(str(ROOT / "debian/bundle_python.py"))["relocated"]
+        return bytes(function(content, b"/python", b"/usr/lib/txvbcast"))
+
+    def test_only_paths_below_the_prefix_are_rewritten(self) -> None:
+        others = b" bin/python /python3 /python.old"
+        self.assertEqual(
+            self.relocated(b"'/python' -L/python/lib /python/share/zoneinfo:/python/ssl/certs2" + others),
+            b"'/usr/lib/txvbcast' -L/usr/lib/txvbcast/lib /usr/share/zoneinfo:/usr/lib/txvbcast/ssl/certs2" + others,
+        )
+
+    def test_strings_of_a_binary_keep_their_offsets(self) -> None:
+        def binary(*strings: bytes) -> bytes:
+            return b"".join(each.ljust(40, b"\0") for each in strings)
+
+        self.assertEqual(
+            self.relocated(binary(b"/python/ssl/cert.pem", b'DIR: "/python/ssl"', b"/python/ssl/certs", b"next")),
+            binary(b"/etc/ssl/certs/ca-certificates.crt", b'DIR: "/usr/lib/txvbcast/ssl"', b"/etc/ssl/certs", b"next"),
+        )
+
+    def test_string_without_room_for_its_new_path_is_an_error(self) -> None:
+        self.assertRaises(ValueError, self.relocated, b"/python".ljust(len("/usr/lib/txvbcast"), b"\0") + b"next\0")
+
+
+@extended
+class RefusedBuildTests(HostCase):
+    def test_build_that_would_give_an_incomplete_package_is_refused(self) -> None:
+        for variables, reason in (
+            ({"PKG_CONFIG_LIBDIR": str(self.folder), "PKG_CONFIG_PATH": ""}, "apt-get install libvirt-dev"),
+            ({"PYTHON": "/usr/bin/python3"}, "PYTHON=/usr/bin/python3 must be a portable Python"),
+            ({"REVISION": "1-a"}, "REVISION must be a positive number, not '1-a'"),
         ):
-            python.write_text(f'#!/bin/sh\ncase $2 in *realpath*) echo "{path}" ;; esac\n')
-            python.chmod(0o755)
-            environment = {**os.environ, "PYTHON": str(python)}
-            built = subprocess.run([ROOT / "scripts/deb", folder], env=environment, capture_output=True, text=True)
-            self.assertEqual(built.returncode, 1)
+            command = [ROOT / "scripts/deb", self.folder]
+            built = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+            self.assertEqual((built.returncode, list(self.folder.iterdir())), (1, []))
             self.assertIn(reason, built.stderr)
 
 
 @extended
-class DebianTests(unittest.TestCase):
-    timeout = 600
-
+class DebianTests(HostCase):
     def setUp(self) -> None:
-        if missing := lack():
-            raise unittest.SkipTest(missing)
-        folder = Path(self.mktemp()).absolute()
-        environment = {**os.environ, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
-        built = subprocess.run([ROOT / "scripts/deb", folder], env=environment, capture_output=True, text=True)
-        self.assertEqual(built.returncode, 0, built.stderr)
-        self.package = Path(built.stdout.splitlines()[-1])
-        self.before = self.make_before(folder / "before")
-        self.host = container.Container(folder / "container.log")
-        self.addCleanup(self.host.end)
-        self.host.wait_for_boot()
+        super().setUp()
+        self.package = build(self.folder)
+        self.before = self.make_before(self.folder / "before")
+        self.boot()
 
     def make_before(self, folder: Path) -> Path:
-        """Build a copy of the package with a lower version, one extra file, and a unit that does not copy the UUID."""
+        """Build a copy of the package with a lower version, and a unit that does not copy the UUID.
+
+        Like 0.13.0, it is a virtual environment that also searches a directory of the host's Python.
+        """
         subprocess.run(["dpkg-deb", "--raw-extract", self.package, folder], check=True)
         control, unit = folder / "DEBIAN/control", folder / "lib/systemd/system/txvbcast@.service"
         control.write_text(re.sub("(?m)^Version: .*", "Version: 0.0.1", control.read_text()))
         unit.write_text(unit.read_text().replace("\nExecStart=", "\nExecStartPre=\nExecStart="))
-        (folder / "usr/lib/txvbcast/lib/of_before.py").write_text("")
+        (folder / "usr/lib/txvbcast/pyvenv.cfg").write_text("")
+        (packages,) = folder.glob("usr/lib/txvbcast/lib/*/site-packages")
+        (packages / "host.pth").write_text("/srv\n")
         subprocess.run(["dpkg-deb", "-Znone", "--build", folder], check=True, stdout=subprocess.DEVNULL)
         return folder.with_suffix(".deb")
 
-    def install(self, package: Path) -> None:
-        """Install a package, and check that dpkg prints no warning."""
-        self.host.copy_in(package, "/tmp/a.deb")
-        self.assertNotIn("warning", self.host.run("dpkg --install /tmp/a.deb"))
-
-    def service(self, name: str, unit: str = "txvbcast@node1.service") -> str:
-        """Return a property of a unit."""
-        return self.host.run(f"systemctl show --value --property {name} {unit}").strip()
-
-    def assert_serves(self) -> None:
-        """Check that the node is running and still has its data."""
-        self.assertEqual(self.service("ActiveState"), "active")
-        self.host.wait("vbcast kv get greeting | grep -x hello")
-
     def test_package_can_be_installed_run_upgraded_removed_and_purged(self) -> None:
         self.host.run(f"mount -t tmpfs tmpfs /sys/class; install -D -m 400 <(echo first-uuid) {UUID}")
+        self.host.run("rm -rf /usr/bin/python3* /usr/local/bin/python3*; mount -t tmpfs tmpfs /opt")
         self.check_installation()
-        self.check_host_without_python()
         self.check_upgrade()
+        self.check_python()
         self.check_watcher()
         self.check_sandbox_and_logind()
         self.check_clone()
         self.check_container_image()
         self.check_removal_and_reinstallation()
         self.check_purge()
-        self.check_service_without_the_package()
+        self.check_tar_file()
 
     def check_installation(self) -> None:
         run = self.host.run
@@ -163,40 +168,49 @@ class DebianTests(unittest.TestCase):
         self.assertRegex(run(f"/usr/lib/txvbcast/bin/python3 -c '{drivers}'"), r"^binary( /usr/lib/txvbcast/\S+){2}$")
         run("test -e /usr/lib/txvbcast/lib/python3*/site-packages/twisted/words/__pycache__")  # compiled, though unused
 
-    def check_host_without_python(self) -> None:
-        """An upgrade that the service could not run fails, and leaves the node running."""
-        run = self.host.run
-        python = run("realpath /usr/lib/txvbcast/bin/python3").strip()
-        if owner := run(f"dpkg-query --search {python} 2>/dev/null || true").partition(":")[0]:
-            self.assertIn(owner, run("dpkg-query --show --showformat '${Depends}' txvbcast").split(", "))
-            return
-        pid = self.service("MainPID")
-        self.host.copy_in(self.package, "/tmp/a.deb")
-        run(f"mv {python} {python}.away")
-        copies = [f"install {option} {python}.away {python}" for option in ("-m 700", "-o nobody")]
-        for replacement in ("true", *copies, f"install /bin/true {python}"):
-            self.assertRegex(run(f"{replacement}; ! dpkg --install /tmp/a.deb"), rf"needs Python 3\.\d+ at {python},")
-        run(f"mv {python}.away {python}")
-        self.assertEqual(
-            run("dpkg-query --show --showformat '${Version} ${db:Status-Status}' txvbcast"), "0.0.1 installed"
-        )
-        self.assertEqual(self.service("MainPID"), pid)
-        self.assert_serves()
-
     def check_upgrade(self) -> None:
         """An upgrade restarts only running nodes. The UUID becomes readable, and the disk keeps its identity."""
-        run = self.host.run
-        run("test -e /usr/lib/txvbcast/lib/of_before.py; test ! -e /run/txvbcast@node1/product_uuid")
-        run("systemctl enable txvbcast@stopped")
+        run, wheel = self.host.run, self.copy_plugin()
+        run(f"{PYTHON} -m zipfile -e {wheel} /srv")
+        run("echo 'adapters: [{plugin: markers, options: {folder: /srv}}]' >>/etc/txvbcast/node1.yaml")
+        run("echo 'adapters: [{plugin: unused}]' >/etc/txvbcast/draft.yaml")
+        run("test ! -e /run/txvbcast@node1/product_uuid; systemctl enable txvbcast@stopped")
         pid, disk = self.service("MainPID"), self.disk_id()
-        self.install(self.package)
-        run("test ! -e /usr/lib/txvbcast/lib/of_before.py")
+        self.check_upgrade_that_would_lose_a_plugin()
+        self.assertEqual(self.service("MainPID"), pid)
+        self.install_plugin(wheel)
+        run("dpkg --configure txvbcast; test ! -e /usr/lib/txvbcast/pyvenv.cfg; rm /etc/txvbcast/draft.yaml")
         self.assertNotEqual(self.service("MainPID"), pid)
         self.assert_serves()
         self.assertEqual(run("runuser -u txvbcast cat /run/txvbcast@node1/product_uuid"), "first-uuid\n")
         self.assertEqual(self.disk_id(), disk)
         self.assertEqual(self.service("ActiveState", "txvbcast@stopped"), "inactive")
         run("systemctl disable txvbcast@stopped")
+
+    def check_upgrade_that_would_lose_a_plugin(self) -> None:
+        """It fails before it changes a file. If only the new Python can tell, it fails before the restart."""
+        run, lost = self.host.run, "plugins:\n  'markers', among the adapters of /etc/txvbcast/node1.yaml\nInstall"
+        self.host.copy_in(self.package, "/tmp/a.deb")
+        run("mkdir /usr/local/lib/txvbcast; cp -r /srv/twisted /usr/local/lib/txvbcast")  # without what it imports
+        self.assertIn(lost, run("! dpkg --install /tmp/a.deb"))
+        self.assertEqual(self.package_state(), "0.0.1 installed")
+        suffix = run(f"{PYTHON} -c 'import importlib.machinery as m; print(m.EXTENSION_SUFFIXES[0])'").strip()
+        self.assertIn(lost, run(f"touch /usr/local/lib/txvbcast/compiled{suffix}; ! dpkg --install /tmp/a.deb"))
+        self.assertRegex(self.package_state(), r"^[\d.]+-1 half-configured$")
+
+    def check_python(self) -> None:
+        """Python uses the host's CAs and nothing of the builder's, and needs no newer glibc than the package does."""
+        run = self.host.run
+        run("cp /etc/txvbcast/certs/ca.pem /etc/ssl/certs/ca-certificates.crt")
+        run(f"strace -f -o /tmp/trace -e %file {PYTHON} -I -W error -c {shlex.quote(USE_PYTHON)}")
+        paths = set(re.findall('"(/[^"]+)"', self.host.read("/tmp/trace").decode()))
+        system = re.compile(r"/(dev|etc|lib|proc|sys|usr(?!/local/)|usr/local/lib/txvbcast|var/lib)\b")
+        self.assertEqual({each for each in paths if not system.match(each)}, set())
+        symbols = run("find /usr/lib/txvbcast -type f -name '*.so*' -exec objdump -T {} +")
+        needed = max(map(int, re.findall(r"\*UND\*.*\(GLIBC_2\.(\d+)", symbols)))
+        self.assertIn(f"libc6 (>= 2.{needed})", run("dpkg-query --show --showformat '${Depends}' txvbcast"))
+        self.assertNotIn("code object from /", run(f"runuser -u txvbcast -- {PYTHON} -v /usr/bin/vbcast status"))
+        run(f"{PYTHON} -O -c 'import json'")  # adds bytecode, which the removal must delete
 
     def check_watcher(self) -> None:
         """The watcher is off, until the manual's commands start it. It runs on through the following steps."""
@@ -238,10 +252,6 @@ class DebianTests(unittest.TestCase):
             self.host.wait(f"journalctl --unit {unit} | grep 'cannot watch {platform}.*refused'")
             run(f"systemctl is-active {unit}; systemctl stop {unit}")
 
-    def configure_watcher(self, platform: str, settings: str, token: str) -> None:
-        settings = re.sub("(?m)^VBCAST_NODE=.*", "VBCAST_NODE=127.0.0.1", settings).replace("=TOKEN", f"={token}")
-        self.host.run(f"printf %s {shlex.quote(settings)} >/etc/txvbcast-watch/{platform}.env")
-
     def assert_start_fails(self, unit: str, reason: str) -> None:
         """The start is repeated, because a busy machine can make the watcher take its node for unreachable."""
         self.host.wait(f"systemctl stop {unit}; ! systemctl start {unit}")
@@ -255,7 +265,7 @@ class DebianTests(unittest.TestCase):
         run = self.host.run
         page = (ROOT / "docs/operations/install.md").read_text()
         (commands,) = [each for each in re.findall("(?s)```\n(.*?)```", page) if "sandbox.conf" in each]
-        run("echo 'adapters: [{plugin: logind}]' >>/etc/txvbcast/node1.yaml")
+        run(r"sed -i 's/^adapters: \[/&{plugin: logind}, /' /etc/txvbcast/node1.yaml")
         run(commands.replace("sudo ", ""))
         self.assert_serves()
         self.assertIn("NoNewPrivs:\t1\n", run(f"cat /proc/{self.service('MainPID')}/status"))
@@ -302,7 +312,7 @@ class DebianTests(unittest.TestCase):
     def check_purge(self) -> None:
         """A purge sets the node aside, and the manual's commands put it back."""
         run = self.host.run
-        run("vbcast backup /tmp/backup; cp -a /usr/lib/txvbcast /opt/environment")
+        run("vbcast backup /tmp/backup")
         disk = self.disk_id()
         self.assertIn("/etc/txvbcast.old-", run("dpkg --purge txvbcast"))
         self.install(self.package)
@@ -315,15 +325,15 @@ class DebianTests(unittest.TestCase):
         run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
         self.assertEqual(run("find /etc/systemd/system -lname '*txvbcast*'; pgrep --uid txvbcast || true"), "")
 
-    def check_service_without_the_package(self) -> None:
-        """With only a virtual environment, ``--systemd`` installs the account and the units."""
+    def check_tar_file(self) -> None:
+        """With only the tar file, ``--systemd`` installs the account and the units."""
         run = self.host.run
-        run("userdel txvbcast; ln -s /opt/environment/bin/vbcast /usr/bin")
-        run("sed -i 1s,/usr/lib/txvbcast,/opt/environment, /opt/environment/bin/{twistd,vbcast}")
+        self.unpack_tar(self.package)
+        run("userdel txvbcast; ln -s /opt/txvbcast/bin/vbcast /usr/bin")
         restore = "vbcast restore /tmp/backup --host 127.0.0.1 --systemd"
-        self.assertIn("belongs to another user", run(f"chown 1234 /opt/environment; ! {restore}"))
-        self.assertIn("cannot run txvbcast", run(f"chown 0 /opt/environment; chmod 700 /opt/environment; ! {restore}"))
-        run("test ! -e /etc/txvbcast; chmod 755 /opt/environment")
+        self.assertIn("belongs to another user", run(f"chown 1234 /opt/txvbcast; ! {restore}"))
+        self.assertIn("cannot run txvbcast", run(f"chown 0 /opt/txvbcast; chmod 700 /opt/txvbcast; ! {restore}"))
+        run("test ! -e /etc/txvbcast; chmod 755 /opt/txvbcast")
         run("mount --mkdir -t tmpfs -o mode=755 volume /var/lib/txvbcast/node1")
         run("mkdir /var/lib/txvbcast/node1/lost+found")
         self.assertIn("Started the service txvbcast@node1", run(f"umask 077; {restore}"))
