@@ -196,7 +196,7 @@ class DebianTests(HostCase):
         self.assertEqual(self.package_state(), "0.0.1 installed")
         suffix = run(f"{PYTHON} -c 'import importlib.machinery as m; print(m.EXTENSION_SUFFIXES[0])'").strip()
         self.assertIn(lost, run(f"touch /usr/local/lib/txvbcast/compiled{suffix}; ! dpkg --install /tmp/a.deb"))
-        self.assertRegex(self.package_state(), r"^[\d.]+-1 half-configured$")
+        self.assertRegex(self.package_state(), r"^[\d.]+-\d+ half-configured$")
 
     def check_python(self) -> None:
         """Python uses the host's CAs and nothing of the builder's, and needs no newer glibc than the package does."""

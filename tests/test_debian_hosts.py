@@ -57,7 +57,9 @@ class HostsWithoutPythonTests(HostCase):
         run(f"systemctl restart txvbcast@node1; systemctl start txvbcast-renew@node1.service; {programs}/vbcast wait")
         self.assertEqual(run(f"{programs}/vbcast kv get greeting").strip(), "hello")
         run(f"{programs}/python3 -c 'import ssl; assert ssl.create_default_context().get_ca_certs()'")
-        run(f"""{programs}/python3 -c 'import libvirt, psycopg; libvirt.open("test:///default").lookupByName("test")'""")
+        run(
+            f"""{programs}/python3 -c 'import libvirt, psycopg; libvirt.open("test:///default").lookupByName("test")'"""
+        )
 
 
 @thorough
