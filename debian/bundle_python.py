@@ -17,16 +17,16 @@ PREFIX: Final = Path(sys.base_prefix).resolve()
 EXECUTABLE: Final = PREFIX / "bin" / f"python{sysconfig.get_config_var('LDVERSION')}"
 STDLIB: Final = Path(os.__file__).resolve().parent
 
-#: The parts of the standard library that only serve to build, test or extend Python, or need a screen.
-_OMITTED_FOLDERS: Final = ("site-packages", "test", "ensurepip", "config-*", "idlelib", "tkinter", "turtledemo")
-_OMITTED_MODULES: Final = ("_test*", "_ctypes_test.*", "xx*", "_xx*", "_tkinter.*")
+#: The parts of the standard library that only serve to build, test or extend Python, or need a screen or ncurses.
+#: conda-forge's ncurses cannot read a host's terminal database.
+_OMITTED_FOLDERS: Final = ("site-packages", "test", "ensurepip", "config-*", "curses", "idlelib", "tkinter", "turtle*")
+_OMITTED_MODULES: Final = ("_test*", "_ctypes_test.*", "xx*", "_xx*", "_tkinter.*", "_curses*", "readline.*")
 _GLIBC: Final = re.compile(r"(ld-linux.*|lib(c|dl|m|pthread|rt|util))\.so\.\d+")
 #: The paths below the prefix for which the host's own files are used. OpenSSL's configuration is not among them,
 #: because the host's may need modules or options that this OpenSSL lacks.
 _HOST_PATHS: Final = {
     b"/ssl/cert.pem": b"/etc/ssl/certs/ca-certificates.crt",
     b"/ssl/certs": b"/etc/ssl/certs",
-    b"/share/terminfo": b"/etc/terminfo:/lib/terminfo:/usr/share/terminfo",
     b"/share/zoneinfo": b"/usr/share/zoneinfo",
 }
 

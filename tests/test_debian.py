@@ -21,14 +21,13 @@ PYTHON: Final = "/usr/lib/txvbcast/bin/python3"
 
 #: Uses the parts of Python that have paths compiled in.
 USE_PYTHON: Final = """\
-import curses, importlib, pathlib, ssl, sys, uuid, zoneinfo
+import importlib, pathlib, ssl, sys, uuid, zoneinfo
 import libvirt
 for module in pathlib.Path(ssl.__file__).with_name("lib-dynload").iterdir():
     importlib.import_module(module.name.partition(".")[0])
 assert sys.version_info[:2] == (3, 15), sys.version
 assert len(ssl.create_default_context().get_ca_certs()) == 1
 assert "/usr/share/zoneinfo" in zoneinfo.TZPATH
-curses.setupterm("xterm")
 uuid.uuid1()
 libvirt.open("test:///default")
 """
