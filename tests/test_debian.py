@@ -203,7 +203,7 @@ class DebianTests(HostCase):
         run("cp /etc/txvbcast/certs/ca.pem /etc/ssl/certs/ca-certificates.crt")
         run(f"strace -f -o /tmp/trace -e %file {PYTHON} -I -W error -c {shlex.quote(USE_PYTHON)}")
         paths = set(re.findall('"(/[^"]+)"', self.host.read("/tmp/trace").decode()))
-        system = re.compile(r"/(dev|etc|lib|proc|sys|usr(?!/local/)|usr/local/lib/txvbcast|var/lib)\b")
+        system = re.compile(r"/(dev|etc|lib|proc|selinux|sys|usr(?!/local/)|usr/local/lib/txvbcast|var/lib)\b")
         self.assertEqual({each for each in paths if not system.match(each)}, set())
         symbols = run("find /usr/lib/txvbcast -type f -name '*.so*' -exec objdump -T {} +")
         needed = max(map(int, re.findall(r"\*UND\*.*\(GLIBC_2\.(\d+)", symbols)))
