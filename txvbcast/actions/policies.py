@@ -1,4 +1,7 @@
-"""Publish each host's ``missed`` policies, and refuse a run that would make a host with ``missed: all`` skip one."""
+"""Publish each host's ``missed`` policies, and refuse a run that would make a host with ``missed: all`` skip one.
+
+The node that receives a request refuses such a run, and the master checks again before it commits.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Final

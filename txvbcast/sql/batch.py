@@ -3,6 +3,9 @@
 A write without ``RETURNING`` waits until a result is read, and then travels with the statement that has that result.
 Its error therefore surfaces late, possibly in a later payload. No outcome counts before the whole batch has succeeded,
 and the caller repeats a failed batch statement by statement.
+
+The caller also does that if a batch takes more than about a second. MariaDB's statements with comments or subqueries go
+alone, and so do PostgreSQL's without simple parameters.
 """
 
 import re

@@ -3,6 +3,8 @@
 libvirt runs no hook when a migration ends. The destination's watcher announces ``migrate_in`` with the turn, but only
 once QEMU has started, which takes minutes for a large guest with preallocated memory. The hook's own absence bridges
 that time, or the whole migration if that watcher is down, and expires if its process is killed.
+
+The source's watcher announces its copy without the turn, so only the destination's hook waits for it.
 """
 
 import time
