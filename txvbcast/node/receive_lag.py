@@ -2,6 +2,8 @@
 
 A normal member can fall far behind without losing its standing, because heartbeats are datagrams and pass a congested
 link. Its clients' requests then time out, so it reports that it is not ready. Nothing in the protocol depends on this.
+
+Entries that a snapshot replaces count as received when the snapshot is complete.
 """
 
 from collections import deque

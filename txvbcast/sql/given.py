@@ -1,6 +1,8 @@
 """Decide a trigger's tests for a missing value, such as ``NEW.id IS NULL OR NEW.id = ''``, where that is certain.
 
 A wrong decision would let databases differ, so only literals and parameters count, as their column stores them.
+
+Such a value is not missing, unless it may become ``NULL``, ``''`` or 0.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,4 +1,8 @@
-"""Give an election the time that slow machines need. Safety does not depend on this module."""
+"""Give an election the time that slow machines need. Safety does not depend on this module.
+
+Granters wait only while the candidate repeats its CLAIM, so a crashed candidate is soon replaced. One whose disk hangs
+stops repeating it.
+"""
 
 from math import inf
 

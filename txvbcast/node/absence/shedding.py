@@ -3,6 +3,8 @@
 A drain can hold off a client that it mistakes for one with another member. It therefore lasts only while the node is
 too slow to serve that client anyway. The clients' own load may cause the shortage, which would then follow them from
 node to node, so a node waits ever longer between its drains.
+
+A milder shortage moves no client, because a slow response harms a client less than such a mistake.
 """
 
 import statistics

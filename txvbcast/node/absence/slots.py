@@ -2,6 +2,9 @@
 
 A change with ``during_copies`` takes turns with others of its sort, but does not wait for a responsive member that is
 only being copied. The master cannot confirm it then, so the log order alone releases it.
+
+If two members announce simultaneously, the log order decides. At the caller's deadline, the change either proceeds or
+is refused, as the caller has chosen.
 """
 
 from collections.abc import Iterable
