@@ -42,6 +42,7 @@ CONDITIONS: dict[str, list[str]] = {
     "data_checks._overdue": ["database_comparison_overdue"],
     "data_checks._refusing": ["corruption_detected"],
     "data_checks.of_incidents": ["database_incidents_total"],
+    "hold_checks.of_level_holds": [CHOSEN],
     "identity_checks.of_duplicates": [Exempt("This lists past rejections; no node knows whether the copy remains.")],
     "identity_checks.of_machine_id": ["member_disk_registered"],
     "link_checks.with_connection_errors": ["member_linked"],
