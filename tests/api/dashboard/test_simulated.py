@@ -159,3 +159,17 @@ class OutcomeTests(SimulatedCase):
         for node_id in self.feeds:
             listed = [each["outcome"] for each in reversed(self.whole(node_id)["absences"])]
             self.assertEqual(listed, 2 * outcomes, f"on node {node_id}")
+
+    def test_change_that_is_cancelled_before_its_announcement_leaves_the_previous_outcome(self) -> None:
+        self.start()
+        absences = self.world.nodes[3].driver.absences
+        completed = absences.hold(freeze(holdable=True))
+        self.world.run(0.5)
+        absences.end(completed.change_id, "done")
+        self.settle()
+        self.world.run(0.5)
+        self.world.submit(3, b"k=1")  # the next announcement waits for this transaction
+        self.world.run(0)
+        absences.end(absences.hold(freeze(holdable=True)).change_id, "cancelled")
+        self.world.run(0.5)
+        self.assertEqual([each["outcome"] for each in self.whole(2)["absences"]], ["done"])
