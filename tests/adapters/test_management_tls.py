@@ -15,6 +15,7 @@ from txvbcast.security.expiry import now
 from txvbcast.security.files import write_certificates, write_key
 
 CA = x509.BasicConstraints(ca=True, path_length=None)
+EMAIL = x509.SubjectAlternativeName([x509.RFC822Name("admin@example.test")])
 
 
 def names(*hosts: str) -> x509.SubjectAlternativeName:
@@ -89,6 +90,7 @@ class CertificateTests(ManagementCase):
             ("pve1.example.test", names("*.test", "192.0.2.1", "pve1.example.test")),
             ("127.0.0.1", names("127.0.0.1")),
             ("common.test",),
+            ("common.test", EMAIL),
         ):
             self.assertEqual(await self.problem_with(host, issue("common.test", self.ca, *extensions)), "", host)
 
@@ -103,6 +105,7 @@ class CertificateTests(ManagementCase):
             ("pve1.example.test", names("*.test", "192.0.2.1")),
             ("common.test", names("other.test")),
             ("pve1.example.test",),
+            ("pve1.example.test", EMAIL),
         ):
             problem = await self.problem_with(host, issue("common.test", self.ca, *extensions))
             self.assertIn(f"is not valid for {host.removesuffix('.')};", problem)

@@ -5,6 +5,7 @@ certificate has no alternative name, or an unusual one.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
@@ -69,8 +70,8 @@ def _normalized(name: str) -> str:
 
 def _names_in(certificate: x509.Certificate) -> list[str]:
     """Return the DNS names and IP addresses of a certificate. Its common name counts only if it lists no others."""
-    try:
+    with suppress(x509.ExtensionNotFound):
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return [str(each.value) for each in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
-    return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
+        if hosts := [str(each.value) for each in names if isinstance(each, x509.DNSName | x509.IPAddress)]:
+            return hosts
+    return [str(each.value) for each in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
