@@ -99,8 +99,19 @@ class LibvirtScriptTests(ScriptCase):
         for guest, uuid, status in ("web1", other, 1), ("renamed", UUID, 1), ("web", other, 0), ("web", "", 1):
             code, log = self.migrate(guest, uuid)
             self.assertEqual((code, bool(log)), (status, True), guest)
+
+    def test_broken_turn_hook_does_not_take_other_words_of_the_settings_for_guests(self) -> None:
+        self.install("libvirt-turn", "--veto")
+        self.settings.write_text("VBCAST_CA=/etc/ca.pem\n#WATCH=old=node3\nWATCH=\"web-1=node1 'my db'=node2\"\n")
+        guests = ("web-1", "my db", "web", "1", "ca", "node1", "old", "*")
+        self.assertEqual([guest for guest in guests if self.migrate(guest)[0]], ["web-1", "my db"])
+
+    def test_broken_turn_hook_passes_every_guest_once_the_settings_are_removed(self) -> None:
+        self.install("libvirt-turn", "--veto")
         self.settings.unlink()
-        self.assertEqual(self.migrate("web", other)[0], 1)
+        self.assertEqual(self.migrate()[0], 0)
+        self.settings.mkdir()  # unreadable
+        self.assertEqual(self.migrate()[0], 1)
 
     def test_broken_migration_hook_never_blocks_a_start_or_a_guest_that_has_arrived(self) -> None:
         self.install("libvirt", "--veto")

@@ -29,7 +29,14 @@ _BEFORE: Final = '[ "$2 $3" = "migrate begin" ] || exit 0\n'
 _ON_FAILURE: Final = """\
 # A guest is nobody's member if the settings have neither its name nor its UUID.
 uuid=$(sed -n 's|.*<uuid>\\(.*\\)</uuid>.*|\\1|p')
-[ -z "$uuid" ] || grep -qiwF -e "$1" -e "$uuid" {settings} || [ $? -ne 1 ] || rejects=false
+if listed=$(grep -v '^[#;]' {settings}); then
+    case "$listed" in
+        *[![:alnum:]._-]"$1"[=\\"\\']*) ;;
+        *) [ -z "$uuid" ] || printf %s "$listed" | grep -qiF -e "$uuid" || rejects=false ;;
+    esac
+elif [ $? -eq 1 ] || [ ! -e {settings} ]; then
+    rejects=false
+fi
 """
 
 
