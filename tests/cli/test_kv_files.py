@@ -95,7 +95,10 @@ class ExportTests(CliCase):
         path = self.file(b"before")
         for command in (("kv", "export"), ("backup",), ("support",)):
             for name in (f"{path}/", f"{path}/.", f"{path}-new/"):
-                await self.fails(2, *command, name, says=f"cannot write {name!r}: expected the name of a file")
+                says = f"cannot write {name!r}: expected the name of a file"
+                if command == ("backup",) and name.endswith("/"):  # this command also accepts a directory
+                    says = f"{name!r} is not a directory"
+                await self.fails(2, *command, name, says=says)
         self.assertEqual((path.read_bytes(), list(path.parent.iterdir())), (b"before", [path]))
 
     async def test_device_is_not_replaced_and_write_errors_are_reported(self) -> None:
