@@ -182,7 +182,11 @@ Type=oneshot
 Environment=DIRECTORY=/var/backups/txvbcast KEEP=7
 ExecStartPre=/bin/mkdir -p -m 0700 /var/backups/txvbcast
 # The hosts take turns under a lock. A cluster that grants none, as when its store is full, still needs its backup.
-ExecStart=/bin/sh -c '"$$0" kv lock --wait 6h txvbcast-backup -- "$$0" "$$@" || exec "$$0" "$$@"' \\
+# An exit code does not show whether the lock or the backup has failed, so a file records that the lock was granted.
+RuntimeDirectory=%N
+ExecStart=/bin/sh -c '"$$1" kv lock --wait 6h txvbcast-backup -- /bin/sh -c "$$0" sh "$$@"; code=$$?; \\
+        test -e "$$RUNTIME_DIRECTORY/granted" && exit $$code; exec "$$@"' \\
+    'true >"$$RUNTIME_DIRECTORY/granted"; exec "$$@"' \\
     {vbcast} backup --keep ${{KEEP}} -- ${{DIRECTORY}}
 SyslogIdentifier=txvbcast-backup
 # A run that hangs must not prevent the next one.
