@@ -69,6 +69,16 @@ class SettingsTests(unittest.SynchronousTestCase):
             config = read(self.edit(text, {"heartbeat": {"interval": "1s"}, "snapshot_every": "4MiB"}))
             self.assertEqual(config, read(JOINED + "heartbeat: {timeout: 8s, interval: 1s}\nstate_every: 4MiB\n"))
 
+    def test_null_removes_a_key_in_every_layout(self) -> None:
+        held = self.edit(JOINED, {"hold_level": 17})
+        self.assertEqual(read(held).protocol.hold_level, 17)
+        self.assertEqual(self.edit(held, {"hold_level": None}), JOINED)
+        for text in (JOINED, f"hold_level: 17\n{JOINED}", json.dumps(yaml.safe_load(held))):
+            self.assertEqual(repr(read(self.edit(text, {"hold_level": None}))), repr(read(JOINED)))
+
+    def test_null_also_removes_a_copied_key_and_its_comment(self) -> None:
+        self.assertEqual(self.edit(f"a: 1\n{COPIED}\na: 2\nb: 3\n", {"a": None}), "b: 3\n")
+
     def test_other_values_of_a_changed_section_keep_their_spelling(self) -> None:
         self.assertEqual(
             self.edit("a: {b: 1.10, c: off}\n", {"a": {"d": "no"}}), "a:\n  b: 1.10\n  c: off\n  d: 'no'\n"

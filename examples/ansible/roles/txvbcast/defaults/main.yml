@@ -6,7 +6,7 @@ txvbcast_hosts: "{{ groups.txvbcast }}"
 txvbcast_address: "{{ ansible_host | default(inventory_hostname) }}"
 # The address on which a new node listens. Use 0.0.0.0 behind NAT, or if the name resolves to a loopback address.
 txvbcast_listen: "{{ txvbcast_address }}"
-# Keys to merge into each node's configuration.
+# Keys to merge into each node's configuration. A top-level key with the value null is removed.
 txvbcast_settings: {}
 # The nodes for which the role runs 'vbcast platform setup': new, all or none.
 txvbcast_setup_platform: new

@@ -22,7 +22,10 @@ _DURATION_PART = r"([0-9]+(?:\.[0-9]+)?) ?(ms|s|m|h)"
 
 
 def with_settings(text: str, settings_json: str) -> str:
-    """Return a configuration's text with the settings merged into it. Only the sections that change are rewritten."""
+    """Return a configuration's text with the settings merged into it. Only the sections that change are rewritten.
+
+    A top-level key whose value is null is removed.
+    """
     for name, wanted in json.loads(settings_json).items():
         text = _with_section(text, name, wanted)
     return text
@@ -31,7 +34,7 @@ def with_settings(text: str, settings_json: str) -> str:
 def _with_section(text: str, name: str, wanted: object) -> str:
     root = _compose(text)
     key, value = _effective_pairs(root, text).get(RENAMED.get(name, name), (None, None))
-    merged = _merged(value, wanted)
+    merged = None if wanted is None else _merged(value, wanted)
     if merged is value:
         return text
     if root.flow_style or root.start_mark.column:  # such sections do not have lines of their own
@@ -42,6 +45,8 @@ def _with_section(text: str, name: str, wanted: object) -> str:
     else:
         begin, end = text.rfind("\n", 0, key.start_mark.index) + 1, _end_of_line(text, value)
     before = text[:begin]
+    if merged is None:  # the file may also have a copy of the key
+        return _with_section(re.sub(f"{re.escape(COPIED)}\r?\n\\Z", "", before) + text[end:], name, None)
     newline = "\n" if key is None and not before.endswith("\n") else ""
     section = _serialize([(key or _node(name), merged)])
     return before + newline + section + text[end:]
