@@ -89,6 +89,7 @@ class LastReleaseTests(HostCase):
         self.assertEqual(run(f"mv {python} {python}.away; dpkg --verify txvbcast"), "")
         run(f"systemctl restart txvbcast@node1 {WATCHER}")
         self.check_host("new")
+        run("systemctl enable --now txvbcast-backup.timer")
 
         pids = self.pids()
         run(f"mv {python}.away {python}")
@@ -96,6 +97,9 @@ class LastReleaseTests(HostCase):
         self.assertFalse(pids & self.pids())
         self.assertEqual(run(files), before)
         self.check_host("back")
+
+        self.install(package())
+        self.assertEqual(self.service("ActiveState", "txvbcast-backup.timer"), "active")
 
     def set_up_host(self) -> None:
         run = self.host.run
