@@ -8,6 +8,7 @@ from typing import Final
 
 from twisted.trial import unittest
 
+from tests import ROOT
 from txvbcast.deploy.unit import service_units
 
 _VBCAST: Final = """\
@@ -37,6 +38,11 @@ class BackupServiceTests(unittest.SynchronousTestCase):
         variables = {"RUNTIME_DIRECTORY": str(folder), "LOCK_CODE": str(lock_code), "BACKUP_CODE": str(backup_code)}
         done = subprocess.run(command, env=variables, capture_output=True, text=True)
         return done.returncode, done.stdout.splitlines()
+
+    def test_examples_are_the_units_that_systemd_option_writes(self) -> None:
+        units = service_units(Path("/opt/txvbcast/bin"), Path("/etc/txvbcast"), Path("/var/lib/txvbcast"), "txvbcast")
+        for name in "txvbcast-backup.service", "txvbcast-backup.timer":
+            self.assertEqual((ROOT / "examples/systemd" / name).read_text(), units[name])
 
     def test_backup_runs_once_under_the_lock(self) -> None:
         self.assertEqual(self.run_service(0, 0), (0, ["locked backup --keep 7 -- /my backups"]))
