@@ -14,6 +14,7 @@ from twisted.trial import unittest
 
 from tests import ROOT, container
 from tests.debian_package import WATCHER, HostCase, build, code_blocks
+from tests.docs.pages import blocks
 from tests.tiers import extended
 
 UUID: Final = "/sys/class/dmi/id/product_uuid"
@@ -340,7 +341,7 @@ class DebianTests(HostCase):
         self.install(self.package)
         self.assertEqual(run("find /etc/txvbcast /var/lib/txvbcast -mindepth 1; pgrep --uid txvbcast || true"), "")
         page = (ROOT / "docs/operations/upgrading.md").read_text()
-        (commands,) = [each for each in re.findall("(?s)```\n(.*?)```", page) if ".old-TIME" in each]
+        (commands,) = [each for each in blocks(page) if ".old-TIME" in each]
         run(commands.replace("TIME", "*").replace("nodeK", "node1"))
         self.assert_serves()
         self.assertEqual(self.disk_id(), disk)

@@ -21,7 +21,7 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER: set[str] = {"REPL-24", "VOTE-21", "ELECT-20", "ELECT-21", "INPUT-11"}
+STRICTER: set[str] = {"REPL-24", "VOTE-21", "ELECT-19", "ELECT-20", "ELECT-21", "INPUT-11"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE: set[str] = set()
 #: The cases that need a higher feature level than that of the last release.
