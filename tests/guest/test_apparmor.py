@@ -86,6 +86,7 @@ class AppArmorTests(unittest.SynchronousTestCase):
         self.files[f"{directory}/vbcast"] = program.encode()
         self.patch(hook_script, "own_program", lambda: f"{directory}/vbcast")
         (settings := self.folder / "libvirt.env").write_text("VBCAST_NODE=127.0.0.1:1\nWATCH=web1=node1\n")
+        self.files[str(settings)] = settings.read_bytes()
         options = ("--state", "/tmp/state", "--node", "127.0.0.1:1"), ("--settings", str(settings))
         for hook, more in zip(HOOKS, options, strict=True):
             script = self.folder / f"{installation}-{hook}"
