@@ -103,6 +103,13 @@ test('the page leaves a minority for a node with a master, without a gap', async
   assert.equal(cluster.open.length, 1);
 });
 
+test('the page stays on a master that has stepped down, although a follower has not noticed that yet', async () => {
+  const cluster = await started(5);
+  cluster.set([3, 4, 5], 'frozen');
+  cluster.master[1] = null;
+  assert.deepEqual(await cluster.run(30), [1]);
+});
+
 test('the page leaves a minority whose own tokens the majority cannot verify', async () => {
   const cluster = await started(5);
   cluster.set([1], 'frozen');

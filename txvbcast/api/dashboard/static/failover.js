@@ -118,7 +118,7 @@ export class Failover {
       this.#deliver(kind, data);
     } else if (kind === 'here') {
       stream.greeting = data;
-    } else if (stream.onRequested || !this.isLive || (this.#masterlessAt !== null && data.master !== null)) {
+    } else if (stream.onRequested || !this.isLive || this.#hasMissingMaster(data)) {
       this.#attempts.delete(stream);
       this.close();
       [this.#stream, this.node, this.#masterlessAt] = [stream, stream.node, null];
@@ -128,6 +128,11 @@ export class Failover {
     } else {
       this.#end(stream, null);
     }
+  }
+
+  /** Whether another node has the master that the current one lacks. A follower learns late that its master has stepped down. */
+  #hasMissingMaster({ master }) {
+    return this.#masterlessAt !== null && master !== null && master !== this.node.node_id;
   }
 
   #deliver(kind, data) {
