@@ -451,6 +451,7 @@ class SecondNode(FakeNode):
     """Node 2, which has a master and a disk that is nearly full."""
 
     def status(self) -> dict[str, Any]:
+        self.master = 3  # not node 1, which reports that it is no longer master
         disk = {"shortage": "3 MiB are left", "standing_ms": 0}
         databases = [{"name": "bank", "outage": "<b>down</b>", "pending_call": None, "pending_ms": 0}]
         status = {**super().status(), "node_id": 2, "name": "<i>two</i>", "disk": disk, "databases": databases}
