@@ -48,7 +48,7 @@ def libraries() -> dict[str, Path]:
 def relocated(content: bytes, prefix: bytes, install_path: bytes) -> bytes:
     """Return a file's content with each path below ``prefix`` replaced by its counterpart on the host.
 
-    :raises ValueError: a string in a binary has no room for its new path.
+    :raises ValueError: a new path is longer than the space that a binary has for it.
     """
     start = rb"(?:(?<![\w./-])|(?<=-[BIL]))" + re.escape(prefix)
     path = re.compile(start + b"(" + b"|".join(map(re.escape, _HOST_PATHS)) + rb"|)(?![\w.-])")
@@ -60,7 +60,7 @@ def relocated(content: bytes, prefix: bytes, install_path: bytes) -> bytes:
     def rewrite_padded(match: re.Match[bytes]) -> bytes:
         text = rewrite(match[0].rstrip(b"\0"))
         if len(text) >= len(match[0]):
-            raise ValueError(f"no room for the path {text!r}")
+            raise ValueError(f"the path {text!r} does not fit into a binary; use conda-forge's Python")
         return text.ljust(len(match[0]), b"\0")
 
     if prefix not in content:

@@ -1,4 +1,4 @@
-"""Tell which members a node hears from while it has no master.
+"""Determine which members respond to a node while it has no master.
 
 Only a master records failures, so the standings in the log are outdated without one. The link to a paused or
 partitioned member also stays open for a long time. Silence alone proves nothing, because followers exchange no
