@@ -31,6 +31,11 @@ class NoticeTests(unittest.SynchronousTestCase):
             self.assertEqual(notice.traits, replace(EVERY_TRAIT, keeps_votes=False))
             self.assertEqual((notice.adopted, notice.expected_s, notice.owner, notice.series), (True, 2, "eve", "1.7"))
 
+    def test_adoption_keeps_a_vm_snapshot_that_a_longer_change_hides(self) -> None:
+        entry = replace(ENTRY, kind="migrate_out")
+        self.assertIs(Notice.from_proxy(entry).traits.snapshot, True)
+        self.assertEqual(Notice.from_proxy(replace(entry, traits=COPYING)).traits, COPYING)
+
     def test_adoption_prefers_the_fields_of_an_announcement(self) -> None:
         notice = Notice.from_proxy(replace(ANNOUNCEMENT, owner="", continues=4))
         self.assertEqual((notice.owner, notice.series), ("", "1.4"))

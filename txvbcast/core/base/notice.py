@@ -89,4 +89,4 @@ class Notice:
         if traits is None:
             has_turn = policy.copying and (policy.during_copies or self.holdable)
             traits = AbsenceTraits(copying=policy.copying, has_turn=has_turn)
-        return replace(traits, snapshot=self.kind == VM_SNAPSHOT or UNSET)
+        return replace(traits, snapshot=self.kind == VM_SNAPSHOT or traits.snapshot or UNSET)
