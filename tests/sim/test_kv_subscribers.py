@@ -3,6 +3,7 @@
 from twisted.trial import unittest
 
 from tests.simulation.checks.kv_store import KvCheck
+from tests.simulation.faults.level_holds import set_hold
 from tests.simulation.workloads.kv_subscribers import Subscriber
 from tests.simulation.world import World
 from txvbcast.config import KvConfig
@@ -13,6 +14,8 @@ from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_operations import DeleteRangeOp, PutOp, TxnCommand, encode_command
 from txvbcast.wire.kv_values import KeyEvent
+from txvbcast.wire.levels import REWRITES_LEVEL
+from txvbcast.wire.messages import LEVEL
 
 CHANGES = 4
 
@@ -22,13 +25,23 @@ class ShortHistory(SimObserver):
         node.kv_config = KvConfig(history_changes=CHANGES)
 
 
-class OverwrittenWriteTests(unittest.SynchronousTestCase):
+class HeldLevel(SimObserver):
+    def __init__(self, level):
+        self.level = level
+
+    def on_world(self, world):
+        world.hold_levels[1] = self.level
+
+
+class TrimmedHistoryCase(unittest.SynchronousTestCase):
     """One transaction deletes the key ``a`` and puts it again."""
+
+    hold_level = None
 
     def setUp(self):
         self.patch(history, "PART_CHANGES", 2)
         self.check = KvCheck(CHANGES)
-        self.world = World(1, 3, observers=[ShortHistory(), self.check])
+        self.world = World(1, 3, observers=[ShortHistory(), HeldLevel(self.hold_level), self.check])
         self.world.run_until(lambda: self.world.quiet() and self.check.first_revision > 0, 30.0, "the start")
         self.violations = []
         self.world.violated = self.violations.append
@@ -52,6 +65,40 @@ class OverwrittenWriteTests(unittest.SynchronousTestCase):
         self.start, service.watches.start = service.watches.start, lambda watch: None
         self.oldest, keys = service.watches.oldest(REVISION), KeyRange(b"a", b"a\0")
         return Subscriber(self.check, node, service, keys, REVISION, self.revision + offset, has_previous)
+
+
+class HeldLevelTests(TrimmedHistoryCase):
+    """The history is trimmed at a feature level that does not record which keys a revision has rewritten."""
+
+    hold_level = REWRITES_LEVEL - 1
+
+    def trim(self):
+        super().trim()
+        set_hold(self.world, 1, None)
+        self.world.run_until(
+            lambda: self.world.nodes[1].driver.view.dispatched_table.level == LEVEL, 30.0, "the level rises"
+        )
+
+    def test_watch_from_a_single_trimmed_put_may_be_cancelled(self):
+        self.write(PutOp(b"a", b"third"))
+        self.trim()
+        subscriber = self.subscriber(1)
+        self.start(subscriber._watch)
+        self.world.run(0.1)
+        self.assertEqual((subscriber.has_ended, self.violations), (True, []))
+
+    def test_cancellation_of_a_watch_from_after_the_last_put_is_a_violation(self):
+        self.trim()
+        self.subscriber(1).on_compacted(self.oldest)
+        self.assertEqual([each.invariant for each in self.violations], [42])
+
+
+class OverwrittenWriteTests(TrimmedHistoryCase):
+    def test_cancellation_of_a_watch_from_a_single_trimmed_put_is_a_violation(self):
+        self.write(PutOp(b"a", b"third"))
+        self.trim()
+        self.subscriber(1).on_compacted(self.oldest)
+        self.assertEqual([each.invariant for each in self.violations], [42])
 
     def test_watch_from_the_trimmed_revision_is_cancelled(self):
         self.trim()

@@ -23,7 +23,7 @@ from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.levels import NUMBERED_FINGERPRINTS_LEVEL, SAFE_EVICTION_LEVEL
+from txvbcast.wire.levels import NUMBERED_FINGERPRINTS_LEVEL, REWRITES_LEVEL, SAFE_EVICTION_LEVEL
 from txvbcast.wire.messages import Entry
 
 
@@ -191,6 +191,11 @@ class KvCheck(SimObserver):
                 f"invariant 41: node {node.node_id} returned {rows!s:.500} for {keys} at revision {revision}, but the "
                 f"log implies {expected!s:.500}"
             )
+
+    def lacks_rewrites(self, seq: int) -> bool:
+        """Return whether entry ``seq`` was applied below ``REWRITES_LEVEL``, as under a hold."""
+        levels = [level for level, reached in self._levels.items() if reached < seq]
+        return bool(levels) and max(levels) < REWRITES_LEVEL
 
     def is_compacted(self, revision: int) -> bool:
         """Return whether a node may have discarded ``revision``."""
