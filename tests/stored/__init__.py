@@ -11,6 +11,8 @@ their contents. ``python -m tests.stored.write WHEEL`` adds one. Never rewrite a
 * From level 17, it has the fingerprints of forgotten request IDs, a forgotten run, the hosts' ``missed`` settings, a
   put that its own entry overwrote, a trimmed revision that changed one key twice, and an absence in which a longer VM
   change overlaps a VM snapshot.
+* From level 18, it has request IDs with a chosen number, the row IDs of an SQLite table, the withdrawn certificates of
+  removed users, and a run that a rolled-back host has lost.
 
 Keys, request IDs, leases, users, runs and SQL rows are both in the snapshot and in the entries after it. Node 2 was
 killed, and the others were shut down. The certificates were signed again, to be valid until 2200. Because the log
@@ -19,5 +21,7 @@ turns.
 
 Each folder in ``recovered/`` has a cluster that the release has recovered twice, with the files of its SQL manager, of
 a manager that stores its own state, and of the instances of two external managers. One instance has not run since the
-last recovery, and an old one was refused. ``python -m tests.stored.write_recovered WHEEL`` adds such a fixture.
+last recovery, and an old one was refused. From level 18, each recovery has left a gap, the snapshots list the backup's
+members, and an instance of a third external manager has voted. ``python -m tests.stored.write_recovered WHEEL`` adds
+such a fixture.
 """

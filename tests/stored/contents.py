@@ -32,6 +32,8 @@ SETTLED_ID: Final = "never-sent"
 FORGOTTEN_PUT: Final = "forgotten"
 FORGOTTEN_SETTLED_ID: Final = "never-sent-and-forgotten"
 FORGOTTEN_RUN: Final = "old-0"
+#: A run that node 3 has applied, and then lost with its disk.
+LOST_RUN: Final = "lost"
 #: The key history is compacted up to this revision.
 COMPACTED_REVISION: Final = 10
 #: A fixture with rewrites keeps about this many changes. It has trimmed the puts of these keys, but not this revision.
@@ -71,14 +73,16 @@ class Ports:
         method: str | None = None,
         login: str | None = None,
         etcd: bool = False,
+        certificate: str = "admin",
     ) -> tuple[int, Any]:
         """Send a request, and return the status and the body, which is parsed if it is JSON.
 
         :param login: the Authorization header, in place of the administrator's certificate.
         :param etcd: use the etcd port, as every path below ``/v3/`` does.
+        :param certificate: the name of the certificate to present if there is no ``login``.
         :raises OSError: if the node is unreachable.
         """
-        with self._open(node_id, path, body, method, login, etcd) as response:
+        with self._open(node_id, path, body, method, login, etcd, certificate) as response:
             content = response.read()
         try:
             return response.status, json.loads(content)
@@ -93,13 +97,14 @@ class Ports:
         method: str | None = None,
         login: str | None = None,
         etcd: bool = False,
+        certificate: str = "admin",
     ) -> Any:
         certs, context = self.directory / "certs", None
         if certs.exists():
             context = ssl.create_default_context(cafile=certs / "ca.pem")
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default differs between versions of Python
             if login is None:
-                context.load_cert_chain(certs / "admin.pem", certs / "admin-key.pem")
+                context.load_cert_chain(certs / f"{certificate}.pem", certs / f"{certificate}-key.pem")
         if self.is_patient and path.startswith(_WAITING_PATHS) and "timeout_ms" not in path:
             path += f"{'&' if '?' in path else '?'}timeout_ms={WAIT_S * 1000:.0f}"
         if self.is_patient and path == "/v1/tx":
@@ -144,6 +149,16 @@ def named_put(stage: str) -> dict[str, str]:
     return {"rm": "kv", "payload_b64": b64(payload), "request_id": f"order-{stage}"}
 
 
+def numbered_put(name: str) -> dict[str, str]:
+    """Return the body of a transaction whose request ID has a number that the caller has chosen."""
+    return {**named_put(f"numbered-{name}"), "request_id": f"invoice-{name}#17"}
+
+
+def certificate_names(stage: str) -> tuple[str, str]:
+    """Return the certificates of a stage's two users of one name. The first user was removed."""
+    return f"removed-{stage}", f"successor-{stage}"
+
+
 def overwrite_ids(stage: str) -> list[str]:
     """Return the request IDs of a stage's two puts to one key, which share a log entry."""
     return [f"overwritten-{stage}", f"overwriting-{stage}"]
@@ -184,10 +199,10 @@ def install_plugin(directory: Path) -> None:
     shutil.copy(Path(__file__).with_name("seats_plugin.py"), plugins)
 
 
-def read_seats(directory: Path, node_id: int) -> list[list[str]]:
+def read_seats(directory: Path, node_id: int, columns: str = "seat, owner") -> list[list[Any]]:
     """Return the rows in a node's database."""
     with contextlib.closing(sqlite3.connect(directory / f"seats{node_id}.db", timeout=WAIT_S)) as connection:
-        return [list(row) for row in connection.execute("SELECT seat, owner FROM seats ORDER BY seat")]
+        return [list(row) for row in connection.execute(f"SELECT {columns} FROM seats ORDER BY seat")]
 
 
 def _only(document: Mapping[str, Any], *fields: str) -> dict[str, Any]:
@@ -250,11 +265,18 @@ def read_contents(ports: Ports, node_id: int, features: Collection[str], logins:
             name: _only(ports.request(node_id, "/v1/tx", attempt)[1], "type", "code")
             for name, attempt in attempts.items()
         }
+    if "numbered IDs" in features:
+        contents["numbered requests"] = {
+            name: _only(ports.request(node_id, "/v1/tx", numbered_put(name))[1], "seq", "code")
+            for name in (FORGOTTEN_PUT, *STAGES)
+        }
     if "forgotten runs" in features:
         response = ports.request(node_id, "/v1/actions/greet/runs", run_request(FORGOTTEN_RUN))[1]
         contents["forgotten run"] = _only(response, "type", "code")
     if "sql" in features:
         contents["seats"] = read_seats(ports.directory, node_id)
+    if "row IDs" in features:
+        contents["row IDs"] = read_seats(ports.directory, node_id, "seat, rowid")
     return contents
 
 
@@ -278,4 +300,12 @@ def read_history(ports: Ports, node_id: int, features: Collection[str]) -> dict[
             [_only(host, "node_id", "state", "retries", "apply") for host in run["hosts"]]
             for run in (ports.call(node_id, f"/v1/runs/{stage}") for stage in STAGES)
         ]
+    if "lost runs" in features:
+        history["lost run"] = [host["state"] for host in ports.call(node_id, f"/v1/runs/{LOST_RUN}")["hosts"]]
+    if "withdrawals" in features:  # a restored cluster has another CA
+        history["certificates"] = {
+            name: ports.request(node_id, f"/v1/kv/app/{stage}/text", certificate=name)[0]
+            for stage in STAGES
+            for name in certificate_names(stage)
+        }
     return history

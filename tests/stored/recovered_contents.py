@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,15 +18,18 @@ RECOVERED: Final = Path(__file__).with_name("recovered")
 BOOK_PLUGIN: Final = Path(__file__).with_name("book_plugin.py")
 #: The external managers. No instance of the second has run since the last recovery.
 EXTERNAL: Final = ("orders", "mail")
+#: A further external manager, which only fixtures with this feature have. An instance has voted on its one transaction.
+VOTED: Final = "voted"
 
 
-def add_managers(directory: Path) -> None:
+def add_managers(directory: Path, features: Collection[str]) -> None:
     """Give each node in ``directory`` an SQL manager, a manager with its own file, and the external managers."""
     add_sql_manager(directory)
     for node_id in NODES:
         config = directory / f"node{node_id}.yaml"
         managers = [f'{{name: book, plugin: book, options: {{file: "{directory}/book{node_id}.json"}}}}']
         managers += [f"{{name: {name}, plugin: program, options: {{default_mode: broadcast}}}}" for name in EXTERNAL]
+        managers += [f"{{name: {VOTED}, plugin: program}}"] * (VOTED in features)
         config.write_text(config.read_text().removesuffix("]\n") + f", {', '.join(managers)}]\n")
 
 

@@ -4,7 +4,7 @@ from txvbcast.sql import Cursor, SqlManager
 
 
 class Seats(SqlManager):
-    """A table to which the payload "SEAT OWNER" adds a row."""
+    """A table to which the payload "SEAT OWNER" adds a row, and from which "SEAT" deletes one."""
 
     plugin = "seats"
     tables = ("seats",)
@@ -13,5 +13,8 @@ class Seats(SqlManager):
         return payload.split()[:1]
 
     def apply(self, cursor: Cursor, payload: bytes) -> bytes:
+        if b" " not in payload:
+            cursor.execute("DELETE FROM seats WHERE seat = %s", (payload.decode(),))
+            return b"freed"
         cursor.execute("INSERT INTO seats (seat, owner) VALUES (%s, %s)", tuple(payload.decode().split()))
         return b"sold"

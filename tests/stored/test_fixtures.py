@@ -8,7 +8,7 @@ from cryptography import x509
 from twisted.trial import unittest
 
 from tests.cli.invocation import vbcast
-from tests.stored.contents import NODES, STAGES, read_history
+from tests.stored.contents import FORGOTTEN_PUT, NODES, STAGES, certificate_names, read_history
 from tests.stored.stored_case import FIXTURES, Fixture, StoredCase
 from tests.tiers import thorough
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
@@ -32,11 +32,12 @@ def declares_policies(entry: Entry) -> bool:
 
 class CoverageTests(unittest.TestCase):
     def test_each_level_that_a_release_wrote_has_a_fixture(self) -> None:
-        self.assertLessEqual({1, 7, 10, 11, 12, 13, 14, 15, 16, 17}, {fixture.level for fixture in FIXTURES})
+        self.assertLessEqual({1, 7, 10, 11, 12, 13, 14, 15, 16, 17, 18}, {fixture.level for fixture in FIXTURES})
 
     def test_a_fixture_has_every_kind_of_data(self) -> None:
         kinds = {"actions", "backup", "etcd", "members", "settlements", "snapshot", "sql", "tls", "users"}
         kinds |= {"exact versions", "fingerprints", "forgotten runs", "rewrites", "snapshot trait"}
+        kinds |= {"lost runs", "numbered IDs", "row IDs", "withdrawals"}
         self.assertIn(kinds, [set(fixture.features) for fixture in FIXTURES])
 
 
@@ -64,7 +65,7 @@ class _DirectoryTests:
             if self.fixture.release >= (0, 13):
                 self.assertIn("seats", recovery_mark.read(data_dir).managers)
         certificates = [path for path in directory.glob("certs/*.pem") if not path.stem.endswith("-key")]
-        self.assertEqual(len(certificates), 5 if "tls" in features else 0)
+        self.assertEqual(len(certificates), 5 * ("tls" in features) + 4 * ("withdrawals" in features))
         for path in certificates:
             expiry = x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
             self.assertEqual(expiry.date(), datetime.date(2200, 1, 1))
@@ -95,6 +96,12 @@ class _DirectoryTests:
                 self.assertEqual(responses["same payload"]["code"], "already-applied")
                 self.assertEqual(responses["other payload"], {"type": "urn:txvbcast:error:aborted"})
                 self.assertEqual(responses["settled"]["code"], "settled")
+            if "numbered IDs" in features:
+                responses = contents["numbered requests"]
+                self.assertEqual([list(responses[stage]) for stage in STAGES], [["seq"]] * 2)
+                self.assertEqual(responses[FORGOTTEN_PUT], {"code": "already-applied"})
+            if "row IDs" in features:
+                self.assertEqual(contents["row IDs"], [["early", 2], ["late", 4]])
             if "forgotten runs" in features:
                 self.assertEqual(contents["forgotten run"]["code"], "result-dropped")
             if "sql" in features:
@@ -102,6 +109,11 @@ class _DirectoryTests:
         self.assertEqual(bool(self.fixture.history.get("oldest keys")), "etcd" in features)
         if "rewrites" in features:
             self.assertEqual(self.fixture.history["resumed watches"], ["cancelled", "only"])
+        if "lost runs" in features:
+            self.assertEqual(self.fixture.history["lost run"], ["applied", "applied", "failed"])
+        if "withdrawals" in features:
+            statuses = [[self.fixture.history["certificates"][name] for name in certificate_names(s)] for s in STAGES]
+            self.assertEqual(statuses, [[401, 200]] * 2)
         self.assertEqual(self.fixture.history.get("removed"), [9] if "members" in features else None)
 
     def test_restart_keeps_all_data_and_raises_the_level_without_a_bootstrap(self) -> None:

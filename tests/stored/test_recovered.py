@@ -1,4 +1,4 @@
-"""This version opens the data of a cluster that 0.13.0 has recovered, and that release takes it back."""
+"""This version opens the data of the clusters that releases have recovered, and 0.13.0 takes its own back."""
 
 import json
 import shutil
@@ -6,7 +6,6 @@ import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import Final
 
 from tests import ROOT
 from tests.cli.invocation import vbcast
@@ -15,6 +14,7 @@ from tests.stored.contents import NODES, create_seats, install_plugin, read_seat
 from tests.stored.recovered_contents import (
     EXTERNAL,
     RECOVERED,
+    VOTED,
     add_managers,
     install_book,
     read_all,
@@ -25,17 +25,19 @@ from tests.stored.recovered_contents import (
 from tests.stored.stored_case import Fixture, StoredCase
 from tests.tiers import extended
 from txvbcast.store.recovery_mark import MARK_NAME
-from txvbcast.store.sqlite import dump
+from txvbcast.store.sqlite import dump, inspect
 from txvbcast.wire.external_messages import Resumption, encode_state_message
 
-_FOLDER: Final = RECOVERED / "0.13.0"
+
+def recovered_by(version: str) -> Fixture:
+    return Fixture(RECOVERED / version, **json.loads((RECOVERED / version / "expected.json").read_text()))
 
 
 class RecoveredCase(StoredCase):
-    fixture = Fixture(_FOLDER, **json.loads((_FOLDER / "expected.json").read_text()))
+    fixture = recovered_by("0.13.0")
 
     def add_managers(self, directory: Path) -> None:
-        add_managers(directory)
+        add_managers(directory, self.fixture.features)
 
     def start(self, *node_ids: int) -> None:
         install_book(self.cluster.directory)
@@ -108,6 +110,51 @@ class OpeningTests(RecoveredCase):
         self.start(3)
         self.wait_risen()
         self.write_and_compare(self.fixture.cluster["book"], "emptied")
+
+
+class GapTests(RecoveredCase):
+    """The first recovery's gap is only in the snapshots. The second one's is also in the log of node 1."""
+
+    fixture = recovered_by("0.14.0")
+
+    def assert_instances_are_checked(self, old: Path) -> None:
+        """Check that a new instance receives the voted transaction, and that a position in either gap is refused."""
+        directory = self.cluster.directory
+        self.assertEqual(run_instance(self.ports, VOTED, "yes", "new"), "")
+        (directory / "first-gap.json").write_text("[1000000, []]")
+        (directory / "second-gap.json").write_text((old / "old.json").read_text())
+        for name in "first-gap", "second-gap":
+            self.assertIn("a recovery has skipped", run_instance(self.ports, "orders", "none", name))
+
+    def test_directories_hold_what_the_fixture_claims(self) -> None:
+        self.fixture.unpack(directory := Path(self.mktemp()).absolute())
+        entries = list(dump(directory / "node1"))
+        (gap,) = [entry.members.gap for entry in entries if entry.members and entry.members.gap]
+        positions = {name: json.loads((directory / f"{name}.json").read_text())[0] for name in (*EXTERNAL, "old")}
+        order = [10**12, positions["mail"], gap.first, positions["old"], gap.last, positions["orders"]]
+        self.assertEqual(order, sorted(order))
+        self.assertLess(gap.last, inspect(directory / "node2")["begin"])
+        labels = [label for entry in entries if entry.flight for label in entry.flight.labels]
+        self.assertEqual([label.rm for label in labels if label.instances], [VOTED])
+        self.assertTrue(any(b"former" in path.read_bytes() for path in directory.glob("node2/states/*")))
+
+    def test_restart_keeps_all_data_and_both_gaps(self) -> None:
+        self.unpack_original()
+        self.start(*NODES)
+        self.wait_risen()
+        self.write_and_compare(self.fixture.cluster["book"], "restarted")
+        self.assertEqual([entry for entry in self.new_members_entries() if entry.founding or entry.gap], [])
+        self.assert_instances_are_checked(self.cluster.directory)
+        vbcast("--node", self.cluster[1].api.address, "check-corruption")
+
+    def test_restored_backup_has_all_data_and_both_gaps(self) -> None:
+        self.restore(self.fixture.backup_bytes())
+        self.fixture.unpack(old := Path(self.mktemp()).absolute())
+        shutil.copy(old / "mail.json", self.cluster.directory)  # it lies between the gaps
+        self.start(*NODES)
+        self.wait_risen()
+        self.write_and_compare(self.fixture.backup["book"], "again")
+        self.assert_instances_are_checked(old)
 
 
 @extended

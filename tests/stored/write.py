@@ -10,6 +10,7 @@ import datetime
 import json
 import lzma
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -35,6 +36,7 @@ from tests.stored.contents import (
     FORGOTTEN_SETTLED_ID,
     HISTORY_CHANGES,
     LEASES,
+    LOST_RUN,
     NODES,
     PASSWORD,
     REWRITTEN_KEY,
@@ -46,8 +48,10 @@ from tests.stored.contents import (
     add_sql_manager,
     all_logins,
     b64,
+    certificate_names,
     install_plugin,
     named_put,
+    numbered_put,
     overwrite_ids,
     read_contents,
     read_history,
@@ -77,6 +81,10 @@ FEATURE_LEVELS: Final = {
     "forgotten runs": 17,
     "rewrites": 17,
     "snapshot trait": 17,
+    "lost runs": 18,
+    "numbered IDs": 18,
+    "row IDs": 18,
+    "withdrawals": 18,
 }
 #: The log records the members' addresses, so a fixture keeps its ports. They are below those of other local clusters.
 FIRST_BASE_PORT: Final = 17_000
@@ -108,10 +116,10 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
     raise TimeoutError(f"timed out waiting until {what}")
 
 
-def extend_validity(certs: Path) -> None:
+def extend_validity(certs: Path, pattern: str = "*.pem") -> None:
     """Sign each certificate again with other dates and no other change, so that no test depends on today's date."""
     key: Any = serialization.load_pem_private_key((certs / "ca-key.pem").read_bytes(), None)
-    for path in certs.glob("*.pem"):
+    for path in certs.glob(pattern):
         if path.stem.endswith("-key"):
             continue
         (old,) = x509.load_pem_x509_certificates(path.read_bytes())
@@ -228,6 +236,8 @@ class ReleasedCluster:
         if "forgotten runs" in self.features:
             for run_id in FORGOTTEN_RUN, *(f"later-{number}" for number in range(RUNS_KEPT)):
                 self.run_action(run_request(run_id))
+        if "numbered IDs" in self.features:
+            self.ports.call(1, "/v1/tx", numbered_put(FORGOTTEN_PUT))
         if "fingerprints" in self.features:
             self.ports.call(1, "/v1/tx", named_put(FORGOTTEN_PUT))
             self.ports.call(1, "/v1/settlements", {"request_id": FORGOTTEN_SETTLED_ID, "since": 1})
@@ -244,6 +254,8 @@ class ReleasedCluster:
         self.put(1, f"{stage}/deleted", b"gone")
         call(2, f"/v1/kv/app/{stage}/deleted", method="DELETE")
         call(3, "/v1/tx", named_put(stage))
+        if "numbered IDs" in self.features:
+            call(2, "/v1/tx", numbered_put(stage))
         if "etcd" in self.features:
             call(1, "/v3/lease/grant", {"ID": LEASES[stage], "TTL": LEASE_TTL_S})
             call(2, "/v3/kv/put", {"key": b64(b"\xff\0" + stage.encode()), "value": b64("x"), "lease": LEASES[stage]})
@@ -251,6 +263,8 @@ class ReleasedCluster:
             call(1, "/v1/roles", {"name": stage, "allow": [{"right": "read", "prefix": f"app/{stage}/"}]})
             call(1, "/v1/users", {"name": stage, "roles": [stage], "password": PASSWORD})
             self.tokens[stage] = call(1, "/v1/tokens", {"user": stage})["token"]
+        if "withdrawals" in self.features:
+            self.replace_user(stage)
         if "actions" in self.features:
             self.run_action({"id": stage, "input": "hello", "args": {"name": stage}})
         if "exact versions" in self.features:
@@ -268,7 +282,37 @@ class ReleasedCluster:
                 call(2, f"/v1/inactive/{change['change_id']}", method="DELETE")
             self.wait_settled()
         if "sql" in self.features:
-            call(3, "/v1/tx", {"rm": "seats", "payload": f"{stage} ann"})
+            # The deleted row leaves a hole in the row IDs, which a copy without them would close.
+            payloads = ["gone bob", f"{stage} ann", "gone"] if "row IDs" in self.features else [f"{stage} ann"]
+            for payload in payloads:
+                call(3, "/v1/tx", {"rm": "seats", "payload": payload})
+
+    def replace_user(self, stage: str) -> None:
+        """Remove a user who has a certificate, and give the name to another one."""
+        certs, user = self.ports.directory / "certs", f"eve-{stage}"
+        for number, name in enumerate(certificate_names(stage)):
+            if number:
+                self.ports.call(1, f"/v1/users/{user}", method="DELETE")
+            self.ports.call(1, "/v1/users", {"name": user, "roles": [stage]})
+            self.vbcast("cert", "add-client", certs, user)
+            for suffix in ".pem", "-key.pem":
+                (certs / f"{user}{suffix}").rename(certs / f"{name}{suffix}")
+            extend_validity(certs, f"{name}.pem")
+
+    def lose_run(self) -> None:
+        """Roll back the disk of node 3 to the time before a run that it has applied."""
+        data_dir, image = self.ports.directory / "node3", self.scratch / "image"
+        self.shut_down(3)
+        shutil.copytree(data_dir, image)
+        self.launch(3)
+        self.wait_ready()
+        self.run_action(run_request(LOST_RUN))
+        self.shut_down(3)
+        shutil.rmtree(data_dir)
+        image.rename(data_dir)
+        self.launch(3)
+        self.wait_ready()
+        wait_until("the run is lost", lambda: self.ports.call(1, f"/v1/runs/{LOST_RUN}")["outcome"] != "applied")
 
     def write_once(self) -> None:
         """Write the kinds of data that only the snapshot gets."""
@@ -333,6 +377,11 @@ class ReleasedCluster:
             self.processes[node_id].send_signal(number)
             self.processes[node_id].wait(WAIT_S)
 
+    def shut_down(self, *node_ids: int) -> None:
+        for node_id in node_ids:
+            self.processes[node_id].send_signal(signal.SIGTERM)
+            self.processes[node_id].wait(WAIT_S)
+
     def kill(self) -> None:
         for process in self.processes.values():
             process.kill()
@@ -380,6 +429,8 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
         if "snapshot" in features:
             cluster.compact()
         cluster.write_stage(STAGES[1])
+        if "lost runs" in features:
+            cluster.lose_run()
         if "backup" in features:
             expected["backup"] = cluster.contents()
             cluster.back_up(scratch / "backup")

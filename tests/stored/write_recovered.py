@@ -7,15 +7,15 @@ snapshot, and is recovered again with ``vbcast members replace``. Both recoverie
 import json
 import lzma
 import shutil
-import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.patience import WAIT_S
 from tests.stored.contents import NODES, Ports, create_seats, install_plugin
 from tests.stored.recovered_contents import (
     EXTERNAL,
     RECOVERED,
+    VOTED,
     add_managers,
     install_book,
     read_all,
@@ -23,6 +23,7 @@ from tests.stored.recovered_contents import (
     write_all,
 )
 from tests.stored.write import FIRST_BASE_PORT, ReleasedCluster, describe, main, pack, wait_until
+from txvbcast.wire.levels import INSTANCE_VOTE_LEVEL
 
 
 class RecoveredCluster(ReleasedCluster):
@@ -30,7 +31,7 @@ class RecoveredCluster(ReleasedCluster):
 
     def configure(self) -> None:
         super().configure()
-        add_managers(self.ports.directory)
+        add_managers(self.ports.directory, self.features)
         install_plugin(self.scratch)
         install_book(self.scratch)
 
@@ -41,10 +42,13 @@ class RecoveredCluster(ReleasedCluster):
             if error := run_instance(self.ports, name, word, code=None, python=self.programs / "python"):
                 raise AssertionError(error)
 
-    def shut_down(self, *node_ids: int) -> None:
-        for node_id in node_ids:
-            self.processes[node_id].send_signal(signal.SIGTERM)
-            self.processes[node_id].wait(WAIT_S)
+    def write_voted(self) -> None:
+        """Commit a transaction that waits for the vote of an instance."""
+        with ThreadPoolExecutor() as pool:
+            instance = pool.submit(run_instance, self.ports, VOTED, "yes", code=None, python=self.programs / "python")
+            self.ports.call(1, "/v1/tx", {"rm": VOTED, "payload": "yes", "timeout_ms": 60_000})
+        if error := instance.result():
+            raise AssertionError(error)
 
     def wipe(self, *node_ids: int) -> None:
         """Delete the data directories of stopped nodes, and empty their databases."""
@@ -113,13 +117,16 @@ def write_fixture(programs: Path, scratch: Path) -> Path:
     if folder.exists():
         sys.exit(f"{folder} already exists")
     ports = Ports(scratch / "cluster", FIRST_BASE_PORT)
-    cluster = RecoveredCluster(programs, scratch, ports, ["snapshot"])
-    expected = {"version": version, "level": level, "base_port": ports.base_port, "features": ["sql"]}
+    features = [VOTED] * (level >= INSTANCE_VOTE_LEVEL)
+    cluster = RecoveredCluster(programs, scratch, ports, ["snapshot", *features])
+    expected = {"version": version, "level": level, "base_port": ports.base_port, "features": ["sql", *features]}
     cluster.configure()
     with cluster.running():
         cluster.restore()
         cluster.compact()
         cluster.replace_disks()
+        if VOTED in features:
+            cluster.write_voted()
         expected["backup"] = cluster.record(lambda node_id: read_all(ports, node_id))
         cluster.back_up(scratch / "backup")
         cluster.write("last")
