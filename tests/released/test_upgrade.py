@@ -85,6 +85,7 @@ class RollingUpgradeTests(UpgradeCase):
         host.stop("node")
         self.wait_for_writes()
         host.install(tree)
+        self.install_hook(host)
         self.start_node(k)
         host.run(WAIT)
         self.start_lead(k)
@@ -109,8 +110,7 @@ class RollingUpgradeTests(UpgradeCase):
         (self.directory / "leaders.txt").touch()
         for k, host in self.hosts.items():
             host.write_script("job", JOB)
-            hook = host.run(f"python -c '{PRINT_HOOK}' {host.directory}/bin/vbcast").stdout
-            host.write_script("freeze-hook", hook)
+            self.install_hook(host)
             self.start_lead(k)
         self.set_up_hypervisor()
 
@@ -130,6 +130,9 @@ class RollingUpgradeTests(UpgradeCase):
             connection.createXML(guest_xml())
         self.watcher_starts = itertools.count(1)
         self.start_watcher()
+
+    def install_hook(self, host):
+        host.write_script("freeze-hook", host.run(f"python -c '{PRINT_HOOK}' {host.directory}/bin/vbcast").stdout)
 
     def start_lead(self, k):
         self.hosts[k].start("lead", *f"vbcast kv lead scheduler --runs-on node{k} -- job {k}".split())
