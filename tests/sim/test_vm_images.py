@@ -8,6 +8,7 @@ from twisted.trial import unittest
 from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.sim.test_snapshots import small
 from tests.simulation import campaign
+from tests.simulation.checks.reverts import IntactDisks
 from tests.simulation.faults.reverts import Generations
 from tests.simulation.options import Options
 from tests.simulation.world import World
@@ -70,6 +71,13 @@ class EvidenceTests(ImageCase):
             self.start()
             self.announce(member, kind, through=through)
             self.assertEqual(self.is_untrusted_after_restart(member), kind == "snapshot", (kind, member, through))
+
+    def test_kind_alone_is_evidence_under_a_hold_below_the_level_of_the_trait(self):
+        world = self.start(config=small(hold_level=SNAPSHOT_TRAIT_LEVEL - 1), observers=[IntactDisks()])
+        self.announce(3)
+        self.assertFalse(world.nodes[3].driver.view.table[3].traits)
+        self.assertTrue(self.is_untrusted_after_restart(3))
+        self.assert_recovers()
 
     def test_disk_is_trusted_again_once_the_absence_has_ended(self):
         self.start()

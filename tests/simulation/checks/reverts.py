@@ -61,7 +61,8 @@ class IntactDisks(SimObserver):
 
 def _ends_within_vm_snapshot(node: SimNode) -> bool:
     standings = [each.standing for each in node.disk.entries if each.standing and each.standing.node_id == node.node_id]
-    return any(each.standing is Standing.INACTIVE and each.traits and each.traits.snapshot for each in standings[-1:])
+    absences = [each for each in standings[-1:] if each.standing is Standing.INACTIVE]
+    return any(each.kind == "snapshot" or (each.traits and each.traits.snapshot) for each in absences)  # REVERT-18
 
 
 class RepeatedOutcomes(SimObserver):
