@@ -138,7 +138,7 @@ class Diverge(_DiskFault):
         # Clients must not reach the second cluster, and at first its peers must not either.
         hidden = {port: f"{address(k)}:{7000 + number}" for number, port in enumerate(usual["listen"])}
         node.configure(
-            cluster={key: usual["cluster"][key] for key in ("name", "id")},
+            cluster={"name": usual["cluster"]["name"], "id": usual["cluster"]["id"], "bootstrap_permit": False},
             listen=hidden,
             members=[{"id": k, "name": f"node{k}", "peer": hidden["peer"]}],
         )
