@@ -221,6 +221,7 @@ class HostTests(unittest.TestCase):
         self.assertEqual([self.read_as_client(f"198.51.100.{k}") for k in (1, 2, 4)], ["hello"] * 3)
 
         self.follow_page()
+        self.assertIn("txvbcast-backup.timer", next(self.steps))  # tests.test_debian_hosts runs it under systemd
         self.on(1, "vbcast kv put greeting overwritten")
         self.follow_page()
         self.wait_for_voters({1: "198.51.100.1", 5: "198.51.100.2", 6: "198.51.100.4"})
