@@ -68,12 +68,11 @@ class TrimmedHistoryCase(unittest.SynchronousTestCase):
 
 
 class HeldLevelTests(TrimmedHistoryCase):
-    """The history is trimmed at a feature level that does not record which keys a revision has rewritten."""
+    """The cluster starts at a feature level that does not record which keys a revision has rewritten."""
 
     hold_level = REWRITES_LEVEL - 1
 
-    def trim(self):
-        super().trim()
+    def raise_level(self):
         set_hold(self.world, 1, None)
         self.world.run_until(
             lambda: self.world.nodes[1].driver.view.dispatched_table.level == LEVEL, 30.0, "the level rises"
@@ -82,13 +81,22 @@ class HeldLevelTests(TrimmedHistoryCase):
     def test_watch_from_a_single_trimmed_put_may_be_cancelled(self):
         self.write(PutOp(b"a", b"third"))
         self.trim()
+        self.raise_level()
         subscriber = self.subscriber(1)
         self.start(subscriber._watch)
         self.world.run(0.1)
         self.assertEqual((subscriber.has_ended, self.violations), (True, []))
 
+    def test_cancellation_at_a_put_that_was_trimmed_after_the_hold_is_a_violation(self):
+        self.write(PutOp(b"a", b"third"))
+        self.raise_level()
+        self.trim()
+        self.subscriber(1).on_compacted(self.oldest)
+        self.assertEqual([each.invariant for each in self.violations], [42])
+
     def test_cancellation_of_a_watch_from_after_the_last_put_is_a_violation(self):
         self.trim()
+        self.raise_level()
         self.subscriber(1).on_compacted(self.oldest)
         self.assertEqual([each.invariant for each in self.violations], [42])
 

@@ -192,10 +192,11 @@ class KvCheck(SimObserver):
                 f"log implies {expected!s:.500}"
             )
 
-    def lacks_rewrites(self, seq: int) -> bool:
-        """Return whether entry ``seq`` was applied below ``REWRITES_LEVEL``, as under a hold."""
-        levels = [level for level, reached in self._levels.items() if reached < seq]
-        return bool(levels) and max(levels) < REWRITES_LEVEL
+    def lacks_rewrites(self, revision: int) -> bool:
+        """Return whether a node may have trimmed ``revision`` before the cluster reached ``REWRITES_LEVEL``."""
+        reached = min((seq for level, seq in self._levels.items() if level >= REWRITES_LEVEL), default=0)
+        later = self.model.events[self.model.position_after(revision - 1) :]
+        return sum(event.after.seq <= reached for event in later) >= self._history_changes
 
     def is_compacted(self, revision: int) -> bool:
         """Return whether a node may have discarded ``revision``."""

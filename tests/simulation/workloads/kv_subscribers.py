@@ -127,7 +127,7 @@ class Subscriber:
             return False
         missed = [event for _, event in takewhile(lambda each: each[1].after.modified < oldest, self._expected())]
         if [event.after.modified for event in missed] == [first]:
-            if self._check.lacks_rewrites(missed[0].after.seq):
+            if self._check.lacks_rewrites(first):
                 return False  # the node cannot know that this put was the key's only event in its revision
             return missed[0].before is None or not self._has_previous
         return not missed
