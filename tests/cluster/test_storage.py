@@ -16,6 +16,9 @@ class StorageTests(ClusterCase):
     def start_impatient(self, nodes: int) -> LocalCluster:
         """Start a cluster whose nodes announce a stalled disk after 3 s, which is three heartbeat timeouts."""
         set_heartbeat((node.config for node in self.make(nodes).nodes.values()), "interval: 50ms, timeout: 1s")
+        if nodes == 2:  # by default, a pair waits for a stalled disk
+            for node in self.cluster.nodes.values():
+                node.config.write_text(node.config.read_text() + "\nquorum: {planned_floor: 1}\n")
         self.run_cluster()
         return self.cluster
 
