@@ -19,7 +19,7 @@ BROKEN = [
     (None, 0, "status 127: "),
     ("#!/nonexistent/python\n", 0o755, "status 12[67]: .*(not found|No such file)"),
     ("#!/bin/sh\n", 0o644, "status 12[67]: .*(Permission denied|not executable)"),
-    (f"#!{sys.executable} -S\nimport absent\n", 0o755, "status 1: ModuleNotFoundError: No module named 'absent';"),
+    (f"#!{sys.executable} -I\nimport absent\n", 0o755, "status 1: ModuleNotFoundError: No module named 'absent';"),
     ("#!/bin/sh\nkill -KILL $$\n", 0o755, "status 137: "),
 ]
 
