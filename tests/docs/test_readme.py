@@ -59,8 +59,8 @@ class TextTests(unittest.SynchronousTestCase):
 
     def test_rates_match_the_performance_page(self) -> None:
         single, *concurrent, _watchers = (float(row[3]) for row in rows(PERFORMANCE, "## etcd API"))
-        self.assertIn("Single writes reach two thirds", README)
-        self.assertEqual((round(3 * single), {round(5 * each) for each in concurrent}), (2, {5}))
+        self.assertRegex(README, r"(?s)single writes reach a third of.*concurrent requests three quarters")
+        self.assertEqual((round(3 * single), {round(4 * each) for each in concurrent}), (1, {3}))
         ratios = [float(row[4]) for row in rows(PERFORMANCE, "### Galera")]
         self.assertIn(f"it reaches {min(ratios):.1f} to {max(ratios):.1f}", README)
 
