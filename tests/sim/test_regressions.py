@@ -23,6 +23,7 @@ from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
     LEVEL,
+    AbsenceOver,
     Entry,
     Inactive,
     MemberRow,
@@ -344,4 +345,22 @@ class LostDiskTests(unittest.SynchronousTestCase):
             world.run(0.1)
         world.run_until(lambda: outcome.answer is not None, 10.0, "an answer")
         world.run_until(world.quiet, 30.0, "everything is settled")
+        world.check()
+
+    def test_absence_that_ends_before_its_member_learns_its_new_incarnation_is_not_adopted(self) -> None:
+        """A proxy takes the incarnation from the log, which the member may not have received yet."""
+        world = settled(1, 3)
+        world.crash(3)
+        world.change_disk(3, world.disks[3].copy("copy"))
+        world.restart(3)
+        member, source = world.nodes[3].driver, "node 2: host"
+        incarnation = world.nodes[1].driver.replica.journal.next_incarnation(3)
+        member.peers.received(2, AbsenceOver(3, incarnation, 1, source))
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        self.assertEqual(member.replica.context.incarnation, incarnation)
+
+        world.nodes[1].driver.peers.received(2, Inactive(3, incarnation, 1, 0, "suspend", 60_000, 0, 0, source))
+        world.run(1.0)
+        self.assertEqual(member.replica.changes.in_progress, {})
+        world.run_until(world.quiet, 10.0, "everything is settled")
         world.check()
