@@ -432,7 +432,7 @@ class FirstDocumentTests(AzureCase):
     async def test_other_members_event_started_during_outage_is_ignored(self) -> None:
         await self.running(start_within="20ms", timeout="50ms")
         self.server.inject_fault(broken.hang)
-        await self.sink.until_called("lost")
+        await self.sink.until_called("lost", len(self.sink.of("lost")) + 1)  # an earlier poll may have timed out
         self.pages.publish(azure_event(resources=["node2"], status="Started"))
         self.server.clear_fault()
         await self.polled()
