@@ -61,7 +61,7 @@ class Lab:
         self.guest.wait_for_boot()
         run(f"vbcast create --host {ADDRESS} --setup-platform --no-start")
         run(f"echo '{_SETTINGS}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
-        # Under emulation, the timer's command would compete for the guest's only CPU during half a minute of a trial.
+        # Under emulation, the timer's command would compete for the guest's only CPU throughout the first trial.
         run("systemctl stop txvbcast-renew@node1.timer")
         self.peers.join(self.guest)
         program = shlex.quote(Path(holder.__file__).read_text())
