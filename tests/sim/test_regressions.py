@@ -11,6 +11,7 @@ from tests.simulation.swarm import Swarm
 from tests.simulation.world import World
 from tests.tiers import extended, thorough
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig, QuorumConfig
+from txvbcast.core.absences.proxy_announcements import END_REQUESTS_MAX
 from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.journal import INCARNATION_BITS
 from txvbcast.core.base.states import MastershipRole, OwnState
@@ -363,4 +364,18 @@ class LostDiskTests(unittest.SynchronousTestCase):
         world.run(1.0)
         self.assertEqual(member.replica.changes.in_progress, {})
         world.run_until(world.quiet, 10.0, "everything is settled")
+        world.check()
+
+    def test_member_keeps_only_the_latest_ends_for_its_new_incarnation_and_is_readmitted(self) -> None:
+        world = settled(1, 3)
+        world.crash(3)
+        world.change_disk(3, world.disks[3].copy("copy"))
+        world.restart(3)
+        member = world.nodes[3].driver
+        incarnation = world.nodes[1].driver.replica.journal.next_incarnation(3)
+        ends = [AbsenceOver(3, incarnation, n, "node 2: host") for n in range(1, END_REQUESTS_MAX + 2)]
+        for end in (*ends, ends[-1]):
+            member.peers.received(2, end)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        self.assertEqual(member.replica.changes.proxied, {(end.change_id, end.source) for end in ends[1:]})
         world.check()
