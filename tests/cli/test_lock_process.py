@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.cli.connection.failover import Failover, apis
 from txvbcast.cli.kv import lock_process
-from txvbcast.client.recipes import HeldLock, LockClaim
+from txvbcast.client.lock_steps import HeldLock, LockClaim
 from txvbcast.errors import NoQuorum
 
 TTL_S = 3600

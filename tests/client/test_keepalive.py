@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from txvbcast.client import recipes
+from txvbcast.client import lock_recipes, lock_steps, recipes
 from txvbcast.client.keepalive import LeaseKeepAlive
 from txvbcast.client.kv_results import FoundKeys, KeyInfo
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, Overloaded
@@ -21,7 +21,7 @@ class RenewalTests(SynchronousTestCase):
         self.now_s += self.schedule.pause_s(self.now_s) + paused_s
         self.attempts += 1
         self.assertLess(self.attempts, 10_000)
-        recipes.run(recipes.renew("kv", 7, self.schedule, lambda: self.now_s), node)
+        recipes.run(lock_recipes.renew("kv", 7, self.schedule, lambda: self.now_s), node)
 
     def until_lost(self, node: Callable[[recipes.QueryStep], object], late_s: float = 0.0) -> None:
         while not self.schedule.lost:
@@ -77,7 +77,7 @@ class RenewalTests(SynchronousTestCase):
 
 
 class KeyCheckTests(SynchronousTestCase):
-    HELD = recipes.HeldLock(recipes.LockClaim("kv", "job", 7, 6, "me"), 5)
+    HELD = lock_steps.HeldLock(lock_steps.LockClaim("kv", "job", 7, 6, "me"), 5)
 
     def setUp(self) -> None:
         self.now_s = 0.0
@@ -86,7 +86,7 @@ class KeyCheckTests(SynchronousTestCase):
     def renew(self, takes_s: float = 0.0) -> recipes.Flow[None]:
         """Renew the lease when that is due, and return the recipe, which is then waiting for its read."""
         self.now_s += self.schedule.pause_s(self.now_s)
-        flow = recipes.renew("kv", 7, self.schedule, lambda: self.now_s, self.HELD)
+        flow = lock_recipes.renew("kv", 7, self.schedule, lambda: self.now_s, self.HELD)
         next(flow)
         self.now_s += takes_s
         self.read = flow.send(LeaseLeft(1, 6, 6000))
@@ -112,12 +112,12 @@ class KeyCheckTests(SynchronousTestCase):
 
 
 class AcquireTests(SynchronousTestCase):
-    CLAIM = recipes.LockClaim("kv", "job", 7, 20, "me")
+    CLAIM = lock_steps.LockClaim("kv", "job", 7, 20, "me")
     MINE = KeyInfo("job/7", b"me", 5, 5, 5, 1, 7)
     AHEAD = KeyInfo("job/6", b"other", 4, 4, 4, 1, 6)
 
     def test_waiter_keeps_its_place_while_there_is_no_quorum(self) -> None:
-        flow = recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "")
+        flow = lock_recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "")
         next(flow)
         flow.send((5, FoundKeys((self.AHEAD, self.MINE), False)))
         flow.throw(NoQuorum("cut off"))
@@ -126,6 +126,6 @@ class AcquireTests(SynchronousTestCase):
         self.assertEqual(token, 5)
 
     def test_lock_is_not_acquired_with_a_lease_that_was_given_up(self) -> None:
-        flow = recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "no renewal")
+        flow = lock_recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "no renewal")
         with self.assertRaisesRegex(Aborted, "cannot acquire lock 'job': no renewal"):
             recipes.run(flow, lambda step: (5, FoundKeys((self.MINE,), False)))

@@ -14,7 +14,15 @@ from tests.client.client_case import ClientCase
 from tests.kv.contents import lease_times
 from tests.patience import WAIT_S
 from tests.tiers import extended
-from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps
+from txvbcast.client import (
+    BadRequest,
+    ClientClosed,
+    HistoryCompacted,
+    blocking_kv,
+    lock_recipes,
+    recipes,
+    steps,
+)
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
@@ -312,7 +320,7 @@ class OfflineTests(SynchronousTestCase):
         for ttl in (0, -1, 1 << 60):
             self.assertRaises(ValueError, check_ttl, ttl)
         for name in ("", "x" * 496):
-            self.assertRaises(ValueError, recipes.lock_name, name)
+            self.assertRaises(ValueError, lock_recipes.lock_name, name)
         self.assertRaises(TypeError, steps.put, b"a", b"")
         self.assertRaises(TypeError, steps.put, "a", 5)
         for wrong, expected in (

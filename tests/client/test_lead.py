@@ -12,7 +12,7 @@ from txvbcast.client import ClientClosed, ClusterReplaced, LeaderService, Unreac
 from txvbcast.client.absence_monitor import POLL_INTERVAL_S
 from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.lead_rules import QueuePosition
-from txvbcast.client.recipes import LockClaim
+from txvbcast.client.lock_steps import LockClaim
 from txvbcast.client.replacement import is_later_generation
 from txvbcast.core.base.notice import Notice
 from txvbcast.node.absence.policy import STALL

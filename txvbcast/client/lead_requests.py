@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from txvbcast.client import recipes, results
+from txvbcast.client import lock_recipes, lock_steps, results
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.async_kv import Lease, Lock
 from txvbcast.client.failures import ClientClosed, ClusterReplaced
@@ -26,7 +26,7 @@ class LeadRequests(Protocol):
     async def revoke(self, lease: Lease) -> None:
         """Revoke a lease. It is no error if the lease does not exist."""
 
-    async def join(self, claim: recipes.LockClaim, only_if_empty: bool) -> bool:
+    async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool) -> bool:
         """Add a claim's key to its lock's queue, and return whether it was added."""
 
     async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
@@ -61,7 +61,9 @@ class NativeRequests:
         self._client = client
         self._cancellation = cancellation
 
-    def with_lock[T](self, work: Callable[[Lock], Awaitable[T]], held: recipes.HeldLock, lease: Lease) -> Awaitable[T]:
+    def with_lock[T](
+        self, work: Callable[[Lock], Awaitable[T]], held: lock_steps.HeldLock, lease: Lease
+    ) -> Awaitable[T]:
         """Call an application's ``work`` with the :class:`Lock` for a claim that has acquired it."""
         lock = self._client.lock(held.claim.name, lease.ttl)
         lock._adopt(lease, held)
@@ -71,19 +73,19 @@ class NativeRequests:
         return self._client._new_lease(ttl_s, TIMEOUT_S, RM)
 
     async def grant(self, lease: Lease) -> None:
-        await self._client._run(recipes.grant(RM, lease.id, lease.ttl, TIMEOUT_S))
+        await self._client._run(lock_recipes.grant(RM, lease.id, lease.ttl, TIMEOUT_S))
 
     async def revoke(self, lease: Lease) -> None:
         await self._client.submit(RM, encode_command(RevokeLease(lease.id)), timeout=TIMEOUT_S)
 
-    async def join(self, claim: recipes.LockClaim, only_if_empty: bool) -> bool:
-        return await self._client._run(recipes.join_queue(claim, TIMEOUT_S, only_if_empty))
+    async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool) -> bool:
+        return await self._client._run(lock_recipes.join_queue(claim, TIMEOUT_S, only_if_empty))
 
     async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
-        return await self._client._run(recipes.read_queue(RM, name, TIMEOUT_S))
+        return await self._client._run(lock_recipes.read_queue(RM, name, TIMEOUT_S))
 
     async def await_change(self, name: str, seq: int, longest_s: float) -> None:
-        await self._client._run(recipes.await_change(RM, f"{name}/", seq + 1, longest_s))
+        await self._client._run(lock_recipes.await_change(RM, f"{name}/", seq + 1, longest_s))
 
     async def status(self) -> Mapping[str, Any]:
         return results.status_document(await self._client._ask(AskStatus(1), TIMEOUT_S))

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final
 
 from txvbcast.client.kv_results import KeyInfo
-from txvbcast.client.recipes import LockClaim
+from txvbcast.client.lock_steps import LockClaim
 from txvbcast.events import as_event
 
 #: The store and the timeout of each request, which are the defaults of the client's ``lock`` method.

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from txvbcast.client import recipes
+from txvbcast.client import lock_recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.session_driver import CONNECT_S
 from txvbcast.config import ProtocolConfig
@@ -80,7 +80,7 @@ class KeyValueCluster(MemoryCluster[KeyValueManager]):
         lease_id = lease.id if isinstance(lease, Lease) else arguments.count("lease", lease)
         client = self.client()  # which finds a node that has a quorum
         try:
-            self.wait(client._run(recipes.revoke("kv", lease_id, CONNECT_S)))
+            self.wait(client._run(lock_recipes.revoke("kv", lease_id, CONNECT_S)))
         finally:
             self.kill(client)
 

@@ -17,7 +17,7 @@ from txvbcast.cli.connection.resends import Resender
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
-from txvbcast.client import recipes
+from txvbcast.client import lock_steps, recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
 from txvbcast.client.failures import BadRequest
@@ -74,7 +74,7 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
                     return
             await send()
 
-    async def join(self, claim: recipes.LockClaim, only_if_empty: bool, limit_s: float = TIMEOUT_S) -> bool:
+    async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool, limit_s: float = TIMEOUT_S) -> bool:
         body = {
             "if": [{"prefix": f"{claim.name}/", "create_revision": 0}] if only_if_empty else [],
             "then": [{"put": claim.key, "value": claim.holder, "lease": claim.lease}],
@@ -91,7 +91,7 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
 
         return await self._nodes.call(read, limit_s)
 
-    async def is_held(self, held: recipes.HeldLock, timeout_s: float, limit_s: float) -> bool:
+    async def is_held(self, held: lock_steps.HeldLock, timeout_s: float, limit_s: float) -> bool:
         """Return whether a linearizable read finds a lock's key with its token."""
         body = {"if": [{"key": held.claim.key, "create_revision": held.token}]}
         response = await self._send("POST", "/v1/kv", body, timeout_s, changes=False, limit_s=limit_s)
@@ -169,15 +169,15 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
                 return self._renew(lease, timeout_s, timeout_s)
             case recipes.QueryStep(message=AskChanges(prefix=prefix, first=first)) if step.timeout_s is not None:
                 return self._await_change(prefix, first, step.timeout_s)
-            case recipes.LockQueueStep():
+            case lock_steps.LockQueueStep():
                 return self._list_queue(step)
-            case recipes.LockCheckStep():
+            case lock_steps.LockCheckStep():
                 return self.is_held(step.held, step.timeout_s, step.timeout_s)
             case recipes.SleepStep():
                 return self._sleep(step.delay_s)
         raise TypeError(f"cannot execute {step} over HTTP")
 
-    async def _list_queue(self, step: recipes.LockQueueStep) -> tuple[int, FoundKeys]:
+    async def _list_queue(self, step: lock_steps.LockQueueStep) -> tuple[int, FoundKeys]:
         if step.joins:
             await self.join(step.claim, only_if_empty=False, limit_s=math.inf)
         seq, queue = await self.read_queue(step.claim.name, math.inf)

@@ -7,7 +7,7 @@ from txvbcast.cli.kv.locked_command import LockedCommand
 from txvbcast.client.absence_monitor import AbsenceMonitor
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.leadership import Contender
-from txvbcast.client.recipes import HeldLock
+from txvbcast.client.lock_steps import HeldLock
 from txvbcast.errors import SubmissionError
 
 

@@ -16,7 +16,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.kv.locked_command import LockedCommand
-from txvbcast.client import recipes
+from txvbcast.client import lock_recipes, lock_steps
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.failures import LockNotFree
 from txvbcast.client.holder import describe_holder
@@ -34,7 +34,7 @@ class LockOutcome:
     :ivar lost: the reason why the lock may have been lost before the command ended, or an empty string.
     """
 
-    held: recipes.HeldLock
+    held: lock_steps.HeldLock
     code: int
     lost: str
 
@@ -68,7 +68,7 @@ class LockProcess(LockedCommand):
 
     async def _lock_and_work(self, name: str, ttl_s: int, wait_s: float | None) -> LockOutcome | None:
         lease = self._requests.new_lease(ttl_s)
-        claim = recipes.LockClaim(RM, name, lease.id, ttl_s, describe_holder())
+        claim = lock_steps.LockClaim(RM, name, lease.id, ttl_s, describe_holder())
         await self._interruptibly(self._requests.grant(lease, math.inf), lease)
         if self._signalled.is_set():
             return None
@@ -79,7 +79,7 @@ class LockProcess(LockedCommand):
                 raise Aborted(f"cannot acquire lock {name!r}: {lease.lost}")
             if token is None:
                 return None
-            held = lease._held = recipes.HeldLock(claim, token)
+            held = lease._held = lock_steps.HeldLock(claim, token)
             code = await self._interruptibly(self._work(held, lease), lease)
             return None if code is None else LockOutcome(held, code, await self._find_loss(held, lease))
         finally:
@@ -96,12 +96,12 @@ class LockProcess(LockedCommand):
             cause.cancel()
         return None if task.cancelled() else task.result()
 
-    async def _acquire(self, claim: recipes.LockClaim, lease: Lease, wait_s: float | None) -> int:
+    async def _acquire(self, claim: lock_steps.LockClaim, lease: Lease, wait_s: float | None) -> int:
         until_s = time.monotonic() + (math.inf if wait_s is None else wait_s)
-        acquiring = recipes.acquire(claim, TIMEOUT_S, lambda: until_s - time.monotonic(), lambda: lease.lost)
+        acquiring = lock_recipes.acquire(claim, TIMEOUT_S, lambda: until_s - time.monotonic(), lambda: lease.lost)
         return await self._requests._run(acquiring)
 
-    async def _find_loss(self, held: recipes.HeldLock, lease: Lease) -> str:
+    async def _find_loss(self, held: lock_steps.HeldLock, lease: Lease) -> str:
         """Return why the lock may have been lost by now. Only a read can reveal a loss since the last renewal."""
         if lease.lost:
             return lease.lost
@@ -120,7 +120,7 @@ class LockProcess(LockedCommand):
 
         is_held = await self._interruptibly(read(), lease)
         if is_held is not None:
-            return "" if is_held else recipes.key_deleted(held.claim)
+            return "" if is_held else lock_recipes.key_deleted(held.claim)
         return (lease.lost or f"lease {lease.id} may have expired") if may_have_expired() else ""
 
     async def _release(self, lease: Lease) -> None:

@@ -22,7 +22,7 @@ from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.kv.lead_requests import HttpRequests
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
-from txvbcast.client.recipes import HeldLock
+from txvbcast.client.lock_steps import HeldLock
 from txvbcast.runtime.text import printable
 
 
