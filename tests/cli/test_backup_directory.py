@@ -14,7 +14,6 @@ from tests.node.test_backup_format import pieces, title
 from txvbcast.api.http.problems import Problem
 from txvbcast.cli.backups.backup_directory import BackupDirectory
 from txvbcast.node.formats.backup_format import BackupHeader, pack
-from txvbcast.wire.problems import ProblemKind
 
 
 class DirectoryTests(BackupNodesCase):
@@ -139,15 +138,12 @@ class DirectoryTests(BackupNodesCase):
             self.assertEqual(((await self.run_here("backup", name))[0], self.source.saved), (0, []))
 
     async def test_backup_succeeds_if_the_node_does_not_record_it(self) -> None:
-        kinds: list[ProblemKind] = ["overloaded", "not-found"]
-
         async def refuse(made_unix_s: float) -> None:
-            raise Problem(kinds.pop(), "no")
+            raise Problem("overloaded", "no")
 
         self.source.record_saved = refuse
-        for warns in (False, True):
-            code, _, stderr = await self.run_here("backup", str(self.folder))
-            self.assertEqual((code, "may not have recorded" in stderr), (0, warns))
+        code, _, stderr = await self.run_here("backup", str(self.folder))
+        self.assertEqual((code, "may not have recorded" in stderr), (0, True))
 
     async def test_invalid_arguments_are_rejected_before_the_download(self) -> None:
         for says, *words in (

@@ -17,7 +17,6 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.labels import CHECK_DATABASES, CHECK_MARKER
-from txvbcast.wire.levels import PLAIN_CHECK_LEVEL
 from txvbcast.wire.messages import ChangeMember, MemberChange
 
 INTERVAL_S = 3.0
@@ -167,14 +166,6 @@ class DifferenceTests(PlainCase):
         self.patch(plain_results, "MANAGERS_MAX", 1)
         self.start(3)
         self.assertEqual(self.check()["not_compared"], ["recorder"])
-
-    def test_nothing_is_compared_below_the_feature_level(self) -> None:
-        self.start(3, INTERVAL_S)
-        self.patch(type(self.world.nodes[1].driver.view), "known_level", PLAIN_CHECK_LEVEL - 1)
-        self.set(3, state=b"other")
-        self.assertEqual(self.calls_during(lambda: self.world.run(INTERVAL_S)), [0, 0, 0])
-        report = self.check()
-        self.assertEqual((report["result"], report["not_compared"]), ("ok", ["pool", "recorder"]))
 
 
 class EndTests(PlainCase):

@@ -3,13 +3,10 @@
 from pathlib import Path
 from typing import Final
 
-from tests.patience import WAIT_S
 from tests.released.trees import unpack_earlier
 from tests.stored.contents import install_plugin
 from tests.stored.stored_case import FIXTURES, StoredCase
 from tests.tiers import extended
-from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.cli.absences.turn import wait_for_turn
 
 #: The lowest level at which the last release takes writes. It is not ``LEVEL_MIN``, so raising that fails this test.
 HELD_LEVEL: Final = 16
@@ -38,8 +35,6 @@ class HeldLevelTests(StoredCase):
             self.wait_risen(PRESENT, HELD_LEVEL)
             self.ports.call(node_id, f"/v1/kv/upgraded/{node_id}", b"value", "PUT")
         self.assert_writable(self.fixture.cluster, PRESENT)
-        with self.assertRaisesRegex(CommandError, "no turns until all nodes are upgraded"):
-            wait_for_turn([self.cluster[1].api], "2", WAIT_S)
 
         self.start(3)
         self.wait_risen()

@@ -12,13 +12,11 @@ from txvbcast.builtin import loader
 from txvbcast.builtin.external.guest_monitor import GuestMonitor
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.config import PluginConfig
-from txvbcast.core.transactions import coordinator
 from txvbcast.errors import Aborted, Committed, ConfigError, Vetoed
-from txvbcast.node.managers import resource_managers
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.observer import SimObserver
 from txvbcast.testing import MemoryCluster
-from txvbcast.wire.messages import LEVEL, Mode
+from txvbcast.wire.messages import Mode
 
 
 class Follower:
@@ -73,11 +71,6 @@ class ExternalCase(SynchronousTestCase):
     def start(self, make_managers=external, **options):
         self.create(make_managers, **options)
         self.until(self.world.settled)
-
-    def stay_below_the_level(self):
-        for module in (coordinator, resource_managers):
-            self.patch(module, "DEFAULT_VOTE_LEVEL", LEVEL + 1)
-        self.patch(coordinator, "INSTANCE_VOTE_LEVEL", LEVEL + 1)
 
     def until(self, condition):
         self.world.run_until(condition, 30, "the test's condition", 0.005)
@@ -189,13 +182,3 @@ class ExternalTests(ExternalCase):
         client = SimLoopClient(2, self.links, self.links.addresses)
         self.addCleanup(self.assertNoResult, Deferred.fromCoroutine(client.serve(Register())))
         self.assertEqual(self.vote_of(self.submit(b"yes")), (Mode.TWO_PHASE, True))
-
-    def test_external_manager_has_no_default_vote_beside_older_nodes(self):
-        self.stay_below_the_level()
-        self.start()
-        self.assertEqual(self.vote_of(self.submit(b"yes")), (Mode.BROADCAST, False))
-
-    def test_manager_in_the_node_votes_beside_older_nodes_without_the_mark(self):
-        self.stay_below_the_level()
-        self.start(lambda: [Register()])
-        self.assertEqual(self.vote_of(self.submit(b"yes")), (Mode.TWO_PHASE, False))

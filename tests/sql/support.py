@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -17,8 +18,7 @@ from tests.sql.servers import DIALECTS, Database, temporary_server
 from tests.tiers import extended
 from txvbcast.errors import StoreError
 from txvbcast.interfaces import IDatabaseContext, Refused, Tx, is_veto
-from txvbcast.sql import SqlManager, Veto, call_timer, supervisor
-from txvbcast.wire.levels import ROWID_LEVEL
+from txvbcast.sql import SqlManager, Veto, call_timer, dump_format, supervisor
 from txvbcast.wire.messages import Mode
 
 SEATS = "CREATE TABLE seats (seat VARCHAR(10) PRIMARY KEY, owner VARCHAR(10) NOT NULL CHECK (owner <> 'nobody'))"
@@ -90,9 +90,6 @@ class Context:
     def available(self) -> None:
         self.outage = ""
 
-    def level(self) -> int:
-        return ROWID_LEVEL
-
     def coordinator_also_votes(self, tx: Tx) -> bool:
         return not tx.flight.startswith(f"{self.node_id}.")
 
@@ -130,6 +127,14 @@ class SqlCase:
     def pick(self, **by_dialect: Any) -> Any:
         """Return the argument that is named after this test's dialect."""
         return by_dialect[self.dialect]
+
+    def dump_without_row_ids(self) -> None:
+        """Make dumps omit SQLite's undeclared ``rowid``, as those in old snapshots and backups do."""
+
+        def without(session: Any, *more: Any, write: Any = dump_format.write) -> Any:
+            return write(SimpleNamespace(dialect=session.dialect, dump=session.dump, row_id_name=lambda _: ""), *more)
+
+        self.patch(dump_format, "write", without)
 
     def seats(self, *more: str) -> Database:
         """Create a database with the table of :class:`Seats`."""

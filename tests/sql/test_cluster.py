@@ -20,7 +20,6 @@ from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port, is_settled
 from txvbcast.errors import Aborted
 from txvbcast.store.replaced_rows import ReplacedRowsFolder
-from txvbcast.wire.levels import ROWID_LEVEL
 
 PRICE = "ALTER TABLE seats ADD COLUMN price INT"
 #: A transaction that a fault blocks would fail only after this long, and a passing one needs about a second.
@@ -144,7 +143,6 @@ class Rebuild(ClusterCase):
 
     async def test_new_disk_saves_a_stray_row_once_it_has_space_and_gets_the_row_ids(self):
         await self.form([self.seats() for _ in range(3)], Statements)
-        await until(lambda: all(node.driver.view.dispatched_table.level >= ROWID_LEVEL for node in self.nodes))
         await self.send(1, statements("INSERT INTO seats (rowid, seat, owner) VALUES (7, 'a1', 'ann')"))
         await self.assert_converges(1)
         await self.nodes[2].stopService()

@@ -5,9 +5,8 @@ import json
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from tests.polling import until
-from tests.sql.support import SOLD, Context, SqlCase, checksum, for_dialects, replicating, rows_of, statements
+from tests.sql.support import SOLD, SqlCase, checksum, for_dialects, replicating, rows_of, statements
 from txvbcast.errors import StoreError
-from txvbcast.wire.levels import ROWID_LEVEL
 
 #: For each dialect: column types, each with values as SQL.
 TYPES = {
@@ -235,7 +234,7 @@ class Dump(DumpCase):
         self.assert_logged("using the defaults for the columns ['price']")
 
     async def test_header_gives_the_order_of_the_values(self):
-        self.patch(Context, "level", lambda _: ROWID_LEVEL - 1)
+        self.dump_without_row_ids()
         dump = await (await self.start(self.seats(SOLD))).snapshot()
         swapped = dump.replace(b'"tables":{"seats":["owner","seat"]}', b'"tables":{"seats":["seat","owner"]}')
         await (await self.start(target := self.seats(), node_id=2)).restore(swapped, 5)
@@ -285,7 +284,7 @@ class Dump(DumpCase):
         await self.assert_fails(manager.restore(other, 1), "the same kind of database")
 
     async def test_format_without_row_ids_is_stable(self):
-        self.patch(Context, "level", lambda _: ROWID_LEVEL - (self.dialect == "sqlite"))
+        self.dump_without_row_ids()
         manager = await self.start(self.seats(SOLD))
         await manager.commit(self.tx(b"a1 ann", seq=7, index=2))
         dump, columns = await manager.snapshot(), {"seats": ["owner", "seat"]}

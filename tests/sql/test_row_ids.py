@@ -1,16 +1,14 @@
-"""Dumps keep SQLite's undeclared ``rowid``, once every member can load them."""
+"""Dumps keep SQLite's undeclared ``rowid``."""
 
-from tests.sql.support import SOLD, Context, SqlCase, checksum, for_dialects, replicating
-from txvbcast.wire.levels import ROWID_LEVEL
+from tests.sql.support import SOLD, SqlCase, checksum, for_dialects, replicating
 
 ROWS = "INSERT INTO t (v) VALUES (1), (2), (3)", "DELETE FROM t WHERE v < 3"
 
 
 @for_dialects(globals(), "sqlite")
 class RowId(SqlCase):
-    async def copy(self, source, target=None, *rows, level=ROWID_LEVEL):
+    async def copy(self, source, target=None, *rows):
         """Copy a table whose only row is the third, between these definitions. Return the dump's version."""
-        self.patch(Context, "level", lambda _: level)
         self.target = self.server.create_database(f"CREATE TABLE t {target or source}", *rows)
         first = await self.start(self.server.create_database(f"CREATE TABLE t {source}", *ROWS), replicating("t"))
         second = await self.start(self.target, replicating("t"), node_id=2)
@@ -35,8 +33,9 @@ class RowId(SqlCase):
         self.assertIn(b'"row_ids":{"seats":"rowid"}', dump)
         self.assertEndsWith(dump, b"\xdd\0\0\0\1\x93\xa3old\x01\xa2a1" + bytes(8))
 
-    async def test_dump_below_the_level_has_the_earlier_format_and_an_equal_checksum(self):
-        self.assertEqual(await self.copy("(v)", level=ROWID_LEVEL - 1), 1)
+    async def test_dump_of_an_earlier_release_loads_with_an_equal_checksum(self):
+        self.dump_without_row_ids()
+        self.assertEqual(await self.copy("(v)"), 1)
         self.assert_row("rowid, v", 1, 3)
         self.assertEqual(*self.checksums)
 

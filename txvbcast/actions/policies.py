@@ -17,7 +17,6 @@ from txvbcast.errors import Committed, SubmissionError
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.actions import ACTIONS_MANAGER, DeclarePolicies, RunRequest, encode_command
-from txvbcast.wire.levels import ACTION_POLICIES_LEVEL
 
 log = Logger()
 
@@ -72,8 +71,7 @@ class PolicyPublisher:
         if driver.halted or missed == self._state.policies.get(node_id, {}):
             return
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self.poll)
-        has_level = driver.view.dispatched_table.level >= ACTION_POLICIES_LEVEL
-        if has_level and driver.view.is_normal and not self._is_submitting:
+        if driver.view.is_normal and not self._is_submitting:
             self._is_submitting = True
             command = DeclarePolicies(node_id, missed, tuple(all_hosts(driver)))
             driver.submit(ACTIONS_MANAGER, encode_command(command)).addBoth(self._on_submitted)

@@ -64,7 +64,6 @@ class DatabaseGuard:
         self.new_disks = NewDisks(extra.rules, health, self.dump_waits, step, snapshotter.sender.reject_later)
         for name, calls in managers.databases.calls.items():
             calls.other_voters, calls.is_dispensable = self._other_voters, self._is_dispensable
-            calls.level = lambda: view.dispatched_table.level
             calls.refusal = partial(self.doubts.refusal, name)
         for groups in managers.groups.values():
             groups.is_staying = lambda: not view.is_away

@@ -20,7 +20,7 @@ The header has these fields:
 - ``tables``: the column names of each table, in the order of the rows' values.
 - ``types``: the type of each column, by table and column. Older dumps lack it.
 - ``row_ids``: for each table with SQLite's undeclared ``rowid``, the name in ``tables`` that stands for it. The field
-  is omitted if there is none, and below feature level 18.
+  is omitted if there is none. Older dumps lack it.
 """
 
 import struct
@@ -65,10 +65,10 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True):
         return [name for name in self.tables[table] if name != self.row_ids.get(table)]
 
 
-def write(session: Session, position: Position, tables: Sequence[Table], has_row_ids: bool) -> Generator[bytes]:
+def write(session: Session, position: Position, tables: Sequence[Table]) -> Generator[bytes]:
     """Yield the dump of a session's view in chunks."""
     types = {table.name: {column.name: column.type for column in table.columns} for table in tables}
-    row_ids = {table.name: name for table in tables if has_row_ids and (name := session.row_id_name(table.name))}
+    row_ids = {table.name: name for table in tables if (name := session.row_id_name(table.name))}
     tables = [table.with_row_id(row_ids.get(table.name, "")) for table in tables]
     header = Header(session.dialect, position, layout_of(tables), types, row_ids)
     yield _START.pack(MAGIC, VERSION if row_ids else _PLAIN_VERSION) + _frame(_NO_TABLE, msgspec.json.encode(header))

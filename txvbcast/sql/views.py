@@ -18,7 +18,6 @@ from txvbcast.sql.position import Position, PositionRow
 from txvbcast.sql.schema import EMPTY, Table, digest_of, signature_of
 from txvbcast.sql.supervisor import Supervisor
 from txvbcast.sql.worker import Worker
-from txvbcast.wire.levels import ROWID_LEVEL
 
 #: The limit for fixing a view. The node applies nothing meanwhile.
 OPEN_TIMEOUT_S: Final = 10.0
@@ -53,15 +52,12 @@ class View:
         self._pending: Deferred[Any] | None = None
         self._is_closed = False
 
-    def fix(self, position: Position, has_row_ids: bool) -> Deferred[None]:
-        """Connect, and fix the view of a database that must be at ``position``.
-
-        :param has_row_ids: whether its dump includes SQLite's undeclared ``rowid``.
-        """
+    def fix(self, position: Position) -> Deferred[None]:
+        """Connect, and fix the view of a database that must be at ``position``."""
         timeout_s = PERIODIC_OPEN_TIMEOUT_S if self.is_periodic else OPEN_TIMEOUT_S
-        return self._run(lambda: self._fix(position, has_row_ids), timeout_s)
+        return self._run(lambda: self._fix(position), timeout_s)
 
-    def _fix(self, position: Position, has_row_ids: bool) -> None:
+    def _fix(self, position: Position) -> None:
         session, database = self._session, self._database
         row = PositionRow(session, *database.owner)
         session.connect()
@@ -70,7 +66,7 @@ class View:
         session.begin_view(database.tables)
         row.expect(session.query(row.select), position)
         self._tables = describe(session, database.tables)
-        self._chunks = dump_format.write(session, position, self._tables, has_row_ids)
+        self._chunks = dump_format.write(session, position, self._tables)
         self.columns = signature_of(session.dialect, self._tables)
 
     def read(self) -> Deferred[bytes]:
@@ -145,13 +141,10 @@ class View:
 
 
 class Views:
-    """The open views of one database.
+    """The open views of one database."""
 
-    :param level: returns the cluster's feature level.
-    """
-
-    def __init__(self, reactor: Any, database: Database, supervisor: Supervisor, level: Callable[[], int]) -> None:
-        self._reactor, self._database, self._supervisor, self._level = reactor, database, supervisor, level
+    def __init__(self, reactor: Any, database: Database, supervisor: Supervisor) -> None:
+        self._reactor, self._database, self._supervisor = reactor, database, supervisor
         self._open: dict[int, View] = {}
         supervisor.on_sever.add(self._abandon_all)
         supervisor.on_lock.add(self._drop_periodic)
@@ -166,7 +159,7 @@ class Views:
             number = next(each for each in count() if each not in self._open)
             view = View(self._reactor, self._database, number, lambda: self._open.pop(number), is_periodic)
             self._open[number] = view
-            await self._supervisor.unless_frozen(view.fix(self._database.position, self._level() >= ROWID_LEVEL))
+            await self._supervisor.unless_frozen(view.fix(self._database.position))
         except Fault as fault:
             raise StoreError(f"cannot read the database: {fault}") from fault
         return view

@@ -159,8 +159,6 @@ class DismissAlarms(_Record, frozen=True, tag="dismiss"):
 class DeclarePolicies(_Record, frozen=True, tag="policies"):
     """Records a host's ``missed`` settings, so that they are known while it is absent.
 
-    No host sends this command below ``ACTION_POLICIES_LEVEL``.
-
     :ivar missed: the setting of each of the host's actions.
     :ivar hosts: all hosts. The policies of other nodes are deleted.
     """
@@ -172,8 +170,6 @@ class DeclarePolicies(_Record, frozen=True, tag="policies"):
 
 class ReportLoss(_Record, frozen=True, tag="loss"):
     """Turns a host's successful results of one action into failures, because its disk was rolled back.
-
-    No host sends this command below ``LOST_RUNS_LEVEL``.
 
     :ivar results: the reports that no longer hold. One whose run has since been retried has no effect.
     """

@@ -25,7 +25,7 @@ CHECK_DATABASES = b"databases"
 #: The payload if a periodic check is to compare them.
 SCAN_DATABASES = b"scan"
 #: The suffixes of any such payload if the check also compares the managers that provide only ``snapshot()``: all of
-#: them, or those whose call is quick. They need ``PLAIN_CHECK_LEVEL``. Other checks call no ``snapshot()``.
+#: them, or those whose call is quick. Other checks call no ``snapshot()``.
 WITH_ALL_PLAIN = b"+plain"
 WITH_QUICK_PLAIN = b"+quick"
 #: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a

@@ -10,7 +10,7 @@ import { staleness, title } from '../../../txvbcast/api/dashboard/static/summary
 function update(master, unreachable = [], more = {}) {
   const members = [1, 2, 3].map((node_id) => ({ node_id, name: `n${node_id}`, state: unreachable.includes(node_id) ? 'unlinked' : 'normal' }));
   const quorum = { needed: 2, reachable_voters: 3 - unreachable.length };
-  return { node_id: 3, name: 'n3', now_ms: 9000, master, members, unreachable, ...quorum, reports_silence: true, samples: [], periods: [], ...more };
+  return { node_id: 3, name: 'n3', now_ms: 9000, master, members, unreachable, ...quorum, samples: [], periods: [], ...more };
 }
 
 function after(first, ...updates) {
@@ -41,17 +41,6 @@ test('a node that has no master when the page connects shows no handover', () =>
   const model = after(update(1));
   model.replace(update(null), 0);
   assert.equal(title(model), 'No master');
-});
-
-test('a node of 0.13.0 without a master vouches only for itself', () => {
-  const periods = [1, 2, 3].map((member) => ({ member, state: 'normal', since_ms: 0, until_ms: null }));
-  const old = { reports_silence: undefined, periods };
-  const model = after(update(3, [], old), update(null, [], old));
-  const stateNow = (id) => model.lane(id, 0, 9000, true).find(({ until_ms }) => until_ms === null || until_ms >= 9000).state;
-  assert.equal(title(model), 'No master');
-  assert.deepEqual([1, 2, 3].map(stateNow), ['unknown', 'unknown', 'normal']);
-  model.add(update(3, [], old));
-  assert.deepEqual([1, 2, 3].map(stateNow), ['normal', 'normal', 'normal']);
 });
 
 test('a refusal is not described as silence', () => {

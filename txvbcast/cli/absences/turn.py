@@ -24,7 +24,6 @@ from txvbcast.node.absence.absence_key import AbsenceKey
 from txvbcast.node.absence.policy import VMOTION
 from txvbcast.runtime.threads import call_in_thread
 from txvbcast.wire.absence_sources import parse_source
-from txvbcast.wire.levels import PROXY_TURNS_LEVEL
 
 SOURCE: Final = "libvirt-hook"
 #: The time for which the turn is held unless the source's watcher reports the migration. It covers the start of QEMU on
@@ -70,8 +69,6 @@ def wait_for_turn(given: Sequence[Api], name: str, wait_s: float) -> Turn | None
         api, status, member = monitor.choose_node()
         if member["standing"] == "failed" or (member["standing"] == "inactive" and not member["linked"]):
             return None
-        if status["level"] < PROXY_TURNS_LEVEL:
-            raise CommandError("unsafe", "migrations take no turns until all nodes are upgraded", code=ExitCode.REFUSED)
         round_s = min(left_s, ROUND_S)
         body = {**_ANNOUNCEMENT, "member": member["node_id"], "wait_ms": max(to_ms(round_s), 1)}
         request = call_in_thread(partial(api.send, "POST", "/v1/inactive", body=body, wait_s=round_s + RESPONSE_S))
