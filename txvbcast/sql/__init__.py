@@ -16,8 +16,9 @@ server does not hold up the others.
 A restore's comparison with the initial rows ignores columns that were added after the cluster began.
 """
 
+from txvbcast.interfaces import IQueryableSqlManager
 from txvbcast.sql.cursor import Cursor
 from txvbcast.sql.manager import SqlManager
 from txvbcast.sql.results import ResultUnavailable, Veto, read_result
 
-__all__ = ["Cursor", "ResultUnavailable", "SqlManager", "Veto", "read_result"]
+__all__ = ["Cursor", "IQueryableSqlManager", "ResultUnavailable", "SqlManager", "Veto", "read_result"]

@@ -8,6 +8,7 @@ import attrs
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
+from txvbcast.client.results import is_linearizable
 from txvbcast.config import ProtocolConfig, QueueConfig, QuorumConfig
 from txvbcast.core.base.notice import Notice
 from txvbcast.core.replication.compaction import ENTRY_BYTES
@@ -84,6 +85,19 @@ class MemoryCluster[M]:
         running = self._running(node)
         self.wait(running.driver.read_barrier(timeout))
         return self.manager(running.node_id)
+
+    def query(
+        self, payload: bytes, consistency: str = "linearizable", *, node: int | None = None, timeout: float = 5.0
+    ) -> bytes:
+        """Return the result of the manager's ``query``. The arguments are those of :meth:`txvbcast.Service.query`.
+
+        :param node: by default the lowest node that is neither paused nor crashed.
+        :raises SubmissionError: Vetoed, Aborted, Overloaded or NoQuorum. The method's exception is an Aborted's cause.
+        :raises ValueError: if the manager answers no queries.
+        """
+        running = self._running(node)
+        name = running.observed.manager.name
+        return self.wait(running.driver.query(name, payload, is_linearizable(consistency), timeout))
 
     def submit(
         self,

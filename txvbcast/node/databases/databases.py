@@ -24,7 +24,7 @@ class Databases:
 
     :ivar calls: the calls of each of them, by name.
     :ivar last_seqs: the latest entry with a transaction for each of them that this process has seen, or 0.
-    :ivar listeners: called when a call has ended, or a database's availability has changed.
+    :ivar listeners: called when a call has ended, a restore begins, or a database's availability has changed.
     """
 
     def __init__(self, managers: Mapping[str, AdaptedManager]) -> None:
