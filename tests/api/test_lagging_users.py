@@ -7,8 +7,9 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
-from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
+from tests.api.http.test_users import REQUESTS
 from tests.api.native.native_case import FACTS, HELLO, submit
+from tests.api.users_case import EVE, UsersCase, allow
 from txvbcast.api.grpc.dispatch import as_call_error
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator, Paused
 from txvbcast.api.native.registry import ClientConnections

@@ -8,8 +8,9 @@ from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
 from tests.api.fake_node import FakeNode
-from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
+from tests.api.http.test_users import REQUESTS
 from tests.api.native.native_case import FACTS, HELLO
+from tests.api.users_case import EVE, UsersCase, allow
 from tests.polling import until
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.proto import messages as pb
@@ -88,6 +89,16 @@ class HttpTests(UsersCase):
         body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
         self.assertEqual(await self.status_after(lambda: allow(self.node), "POST", "/v1/kv", body), 504)
         self.assertEqual(await self.status_after(lambda: allow(self.node, "k"), "POST", "/v1/kv", body), 200)
+
+    async def test_unknown_outcome_after_the_commit_names_the_request(self):
+        body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
+        allow(self.node, "admin")
+        asked = ensureDeferred(self.ask("POST", "/v1/kv?request_id=mine", body))
+        await until(lambda: self.waits.waiting)
+        allow(self.node)
+        self.waits.end()
+        status, document, _ = await asked
+        self.assertEqual((status, document["request_id"]), (504, "mine"))
 
     async def test_forwarded_write_reveals_nothing_that_its_node_applies_after_the_commit(self):
         body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}

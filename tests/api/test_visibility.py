@@ -9,8 +9,9 @@ from twisted.internet.task import Clock
 
 from tests.api.dashboard.test_dashboard import parse_events
 from tests.api.http.test_metrics import real_status
-from tests.api.http.test_users import EVE, REQUESTS, UsersCase, allow
+from tests.api.http.test_users import REQUESTS
 from tests.api.native.native_case import FACTS, HELLO, submit
+from tests.api.users_case import EVE, UsersCase, allow
 from tests.polling import until
 from txvbcast.api.dashboard import live
 from txvbcast.api.etcd.backend import Backend

@@ -23,9 +23,10 @@ from txvbcast.client import (
     recipes,
     steps,
 )
+from txvbcast.client.effects import CommittedWithReads
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
 from txvbcast.kv.lessor import Lessor
 from txvbcast.wire.client_messages import AskChanges, Changes
 from txvbcast.wire.kv_operations import CommandResult, Compact, OpResponse, encode_command, encode_outcome
@@ -293,7 +294,7 @@ class OfflineTests(SynchronousTestCase):
         for error in (NoQuorum("no node responded in time"), ClientClosed("the client is closed")):
             flow = recipes.transact("kv", (), [steps.get("a"), steps.delete("a")], (), 5.0, "mine")
             next(flow)
-            asked = flow.send(Committed(7, 0, encode_outcome(CommandResult(2, done=done))))
+            asked = flow.send(CommittedWithReads(7, 0, encode_outcome(CommandResult(2, done=done)), None, "mine", 5))
             self.assertIsInstance(asked, recipes.QueryStep)
             with self.assertRaises(OutcomeUnknown) as caught:
                 flow.throw(error)

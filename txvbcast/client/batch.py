@@ -40,6 +40,7 @@ class Batch:
         earlier one for the offsets in ``resubmitted``.
     :ivar resubmitted: the offsets whose request ID has had an unknown outcome in an earlier batch.
     :ivar overlapped: the offsets that were aborted while another attempt was open. The two may have vetoed each other.
+    :ivar with_reads: the offsets of the key-value transactions whose reads should arrive with their commits.
     """
 
     ticket: int
@@ -59,6 +60,7 @@ class Batch:
     sinces: dict[int, int] = attrs.field(factory=dict)
     resubmitted: set[int] = attrs.field(factory=set)
     overlapped: set[int] = attrs.field(factory=set)
+    with_reads: frozenset[int] = frozenset()
 
     def since_of(self, start: int, end: int) -> int:
         """Return a seq up to which no attempt has committed any transaction from ``start`` up to ``end``."""

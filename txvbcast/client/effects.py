@@ -5,16 +5,18 @@
 
 from typing import Any, Union
 
+import attrs
 import msgspec
 
 from txvbcast.client.failures import CallFailure
-from txvbcast.errors import SubmissionError
+from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire.client_messages import (
     Changes,
     Items,
     LeaseLeft,
     Outcome,
     Settled,
+    SpanRead,
     Spans,
     Status,
     ToNode,
@@ -72,12 +74,27 @@ class AllRefused(msgspec.Struct, frozen=True):
     reason: str
 
 
+@attrs.frozen
+class CommittedWithReads(Committed):
+    """The result of a key-value transaction that was submitted with a request for its reads.
+
+    :ivar reads: the result of each read that it has executed, or None if they have to be fetched.
+    :ivar request_id: its request ID, for the error if that fails.
+    :ivar since: a seq that was committed before its first attempt, for the same error.
+    """
+
+    reads: tuple[SpanRead, ...] | None
+    request_id: str
+    since: int
+
+
 class DeliverCommitted(msgspec.Struct, frozen=True):
     """The results of consecutive committed transactions of one submit call.
 
     :ivar place: the offset of the first transaction among the call's payloads.
     :ivar seq: the log entry that contains the transactions.
     :ivar index: the position of the first transaction in that entry.
+    :ivar with_reads: the whole result, if this reports one transaction whose reads were requested.
     """
 
     ticket: int
@@ -85,6 +102,7 @@ class DeliverCommitted(msgspec.Struct, frozen=True):
     seq: int
     index: int
     results: tuple[bytes, ...]
+    with_reads: CommittedWithReads | None = None
 
 
 class DeliverFailed(msgspec.Struct, frozen=True):

@@ -117,7 +117,7 @@ class Outcomes(Sequence[Committed | SubmissionError]):
             self._sorted = True
         run = self._runs[bisect_right(self._runs, index, key=lambda run: run.place) - 1]
         offset = index - run.place
-        return Committed(run.seq, run.index + offset, run.results[offset])
+        return run.with_reads or Committed(run.seq, run.index + offset, run.results[offset])
 
 
 def is_linearizable(consistency: str) -> bool:

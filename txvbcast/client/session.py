@@ -42,13 +42,17 @@ _UNANSWERED: Final = "no response; is this a node's native client port (listen.c
 
 
 class Submission(msgspec.Struct, frozen=True):
-    """The validated arguments of a submit call."""
+    """The validated arguments of a submit call.
+
+    :ivar with_reads: the offsets of the key-value transactions whose reads should arrive with their commits.
+    """
 
     rm: str
     payloads: tuple[bytes, ...]
     mode: Mode
     timeout_s: float
     request_ids: tuple[str, ...] | None
+    with_reads: frozenset[int] = frozenset()
 
 
 class Session:
@@ -205,7 +209,9 @@ class Session:
 
     def accept(self, now_s: float, ticket: int, new: Submission) -> list[Effect]:
         """Submit transactions. Each gets exactly one DeliverCommitted or DeliverFailed effect with ``ticket``."""
-        self._transactions.submit(now_s, ticket, new.rm, new.mode, new.timeout_s, new.payloads, new.request_ids)
+        self._transactions.submit(
+            now_s, ticket, new.rm, new.mode, new.timeout_s, new.payloads, new.request_ids, new.with_reads
+        )
         self._transactions.send(now_s)
         return self._effects_with_timer(now_s, self._links.in_use_check_s(), self._transactions.next_s())
 

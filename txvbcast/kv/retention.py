@@ -1,7 +1,7 @@
 """Keep compacted key events on this node until the responses that may need them are complete.
 
-The results of a transaction are read from the key history after it was applied, and a native client fetches them with a
-second request. A compaction in between must not fail that transaction.
+The results of a transaction are read from the key history after it was applied, and a native client fetches large ones
+with a second request. A compaction in between must not fail that transaction.
 
 Once the events are released, a request for such results fails, or reports them as ``forgotten``. Below
 ``DISCARDED_VALUES_LEVEL``, a compaction only makes the values unreadable.

@@ -174,6 +174,8 @@ class Submit(msgspec.Struct, frozen=True):
     :ivar request_ids: one application-chosen request ID per transaction. If present, ``first`` and ``done`` are
         ignored.
     :ivar since: a seq that was committed before the first attempt of each transaction, for its label.
+    :ivar with_reads: the offsets of the key-value transactions whose :class:`Committed` should include their reads.
+        It is no longer than ``payloads``. Offsets of other transactions, or of none, have no effect.
     """
 
     batch: Positive
@@ -185,8 +187,11 @@ class Submit(msgspec.Struct, frozen=True):
     payloads: tuple[bytes, ...]
     request_ids: tuple[str, ...] | None = None
     since: Count | msgspec.UnsetType = msgspec.UNSET
+    with_reads: tuple[Count, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
+        if self.with_reads and len(self.with_reads) > len(self.payloads):
+            raise ValueError(f"with_reads has {len(self.with_reads)} offsets for {len(self.payloads)} payloads")
         if self.request_ids is not None:
             if len(self.request_ids) != len(self.payloads):
                 raise ValueError(
@@ -209,6 +214,8 @@ class Committed(msgspec.Struct, frozen=True):
     :ivar index: the index of the first of these transactions in the log entry.
     :ivar results: one result per transaction.
     :ivar failed: true if each result is an SQL manager's ``failed:``, so that the transactions have changed nothing.
+    :ivar reads: if the message reports one transaction of ``with_reads``, the result of each read that it has executed,
+        in order. If it is absent, the client can fetch them with :class:`ReadSpans`.
     """
 
     batch: Positive
@@ -217,6 +224,7 @@ class Committed(msgspec.Struct, frozen=True):
     index: Count
     results: tuple[bytes, ...]
     failed: bool | msgspec.UnsetType = msgspec.UNSET
+    reads: tuple[SpanRead, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Failed(msgspec.Struct, frozen=True):
@@ -433,6 +441,7 @@ class ReadSpans(msgspec.Struct, frozen=True):
     :ivar spans: the key ranges to read.
     :ivar timeout_ms: the time after which the node fails the query.
     :ivar transaction: an encoded read-only transaction, whose result is also returned.
+    :ivar with_reads: whether to read the key ranges that ``transaction`` reads, in place of ``spans``.
     """
 
     query: Positive
@@ -440,6 +449,7 @@ class ReadSpans(msgspec.Struct, frozen=True):
     spans: tuple[KeySpan, ...]
     timeout_ms: Positive
     transaction: bytes | None = None
+    with_reads: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SpanRead(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.api.fake_node import FakeNode
 from tests.api.http.http_case import HttpCase, Raw
-from tests.api.http.test_users import UsersCase, allow
+from tests.api.users_case import UsersCase, allow
 from tests.cluster.browser import chromium
 from tests.patience import WAIT_S
 from tests.polling import until

@@ -12,7 +12,7 @@ from twisted.internet import reactor
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from tests.api.dashboard.test_dashboard import parse_events
-from tests.api.http.test_users import EVE, UsersCase
+from tests.api.users_case import EVE, UsersCase
 from tests.cluster.browser import Page, chromium
 from tests.patience import WAIT_S
 from tests.tiers import extended

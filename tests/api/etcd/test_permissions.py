@@ -6,7 +6,7 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.test_auth import DENIED, Ours
-from tests.api.http.test_users import EVE
+from tests.api.users_case import EVE
 from txvbcast.api.etcd.permissions import PermissionGuard
 from txvbcast.api.etcd.proto.messages import AlarmRequest
 from txvbcast.api.etcd.rpcs import UNARY

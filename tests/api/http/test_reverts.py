@@ -1,6 +1,6 @@
 """``POST /v1/members/ID/reverted``."""
 
-from tests.api.http.test_users import EVE, UsersCase, allow
+from tests.api.users_case import EVE, UsersCase, allow
 from txvbcast.errors import NoQuorum
 
 PATH = "/v1/members/2/reverted"

@@ -13,7 +13,7 @@ WRONG = (
     WrongNode(
         name="reports_an_unknown_outcome_as_aborted",
         case="test_transaction_that_may_still_be_ordered_times_out_with_an_unknown_outcome",
-        module="txvbcast.api.native.session",
+        module="txvbcast.api.native.sinks",
         old="found, kind_of(error)",
         new="found, FailureKind.ABORTED",
     ),
