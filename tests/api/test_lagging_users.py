@@ -82,7 +82,7 @@ class LaggingUsersTests(UsersCase):
         auth = self.outdate()
         self.authenticate_as(auth)
         self.assertRaises(NoQuorum, self.users.check_run, auth, "action")  # those routes first look up the run
-        unchanging = ("/v1/join", "/page/session")
+        unchanging = ("/v1/join", "/page/session", "/v1/query")
         for (method, rule), (path, body) in REQUESTS.items():
             if method != "GET" and rule not in unchanging and not rule.startswith("/v1/runs/"):
                 self.assertEqual((await self.ask(method, path, body))[0], 503, rule)

@@ -17,6 +17,7 @@ from txvbcast.api.etcd.proto import messages as pb
 from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.native.registry import ClientConnections
+from txvbcast.errors import Vetoed
 from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Credential, CredentialKind
 from txvbcast.wire import client_messages as m
@@ -115,6 +116,13 @@ class HttpTests(UsersCase):
         body = {"then": [{"get": "k"}, {"put": "k", "value": "1"}]}
         self.assertEqual(await self.status_after(grant, "POST", "/v1/kv", body, role="write"), 200)
 
+    async def test_query_reveals_neither_its_result_nor_its_veto(self):
+        self.waits.add(self.node, "query")
+        body = {"rm": "echo", "payload": "x"}
+        self.assertEqual(await self.status_after(lambda: allow(self.node, "read"), "POST", "/v1/query", body), 200)
+        for self.node.failure in None, Vetoed("a secret"):
+            self.assertEqual(await self.status_after(lambda: allow(self.node, "k"), "POST", "/v1/query", body), 403)
+
     async def test_settlement_reveals_no_result(self):
         body = {"request_id": "x"}
         self.assertEqual(await self.status_after(lambda: allow(self.node), "POST", "/v1/settlements", body), 504)
@@ -143,6 +151,10 @@ class NativeTests(UsersCase):
 
     def test_read_is_denied(self):
         response = self.response_after_losing_all_roles(m.GetKeys(1, "kv", ("k",), True, 5000), "read_barrier")
+        self.assertEqual(response.kind, m.FailureKind.FORBIDDEN)
+
+    def test_query_of_a_manager_is_denied(self):
+        response = self.response_after_losing_all_roles(m.AskManager(1, "echo", b"x", True, 5000), "query")
         self.assertEqual(response.kind, m.FailureKind.FORBIDDEN)
 
     def test_settlement_reveals_no_result(self):

@@ -83,6 +83,7 @@ LATER_FIELDS = {
     "ProgramVote.retry",
     "ProgramVote.veto",
     "QueryFailed.code",
+    "QueryFailed.veto",
     "ReadSpans.with_reads",
     "Refusal.retry",
     "Refusal.veto",

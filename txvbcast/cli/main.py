@@ -38,6 +38,7 @@ COMMANDS: dict[str, LazyCommand] = {
         "txvbcast.cli.submit:submit", "Submit a transaction to the resource manager RM and print the result."
     ),
     "settle": LazyCommand("txvbcast.cli.settle:settle", "Find out whether the request ID took effect."),
+    "query": LazyCommand("txvbcast.cli.query:query", "Read the resource manager RM and print its raw result."),
     "action": LazyCommand("txvbcast.cli.action:action", "Run a command on every host or on none."),
     "inactive": LazyCommand("txvbcast.cli.absences.inactive:inactive", "Announce, update, end and list absences."),
     "hook": LazyCommand(
@@ -74,7 +75,7 @@ COMMANDS: dict[str, LazyCommand] = {
 #: The sections of the help, each with its commands.
 SECTIONS: dict[str, tuple[str, ...]] = {
     "Setup": ("demo", "create", "join", "init", "check-config", "reset"),
-    "Data": ("kv", "submit", "settle"),
+    "Data": ("kv", "submit", "settle", "query"),
     "Planned pauses": ("inactive", "hook", "watch", "platform"),
     "Cluster": ("status", "wait", "members", "master", "reload", "action"),
     "Security": ("cert", "user", "role"),

@@ -34,6 +34,13 @@ mode_option = click.option(
     help="broadcast commits without a vote, unless the resource manager needs one; 2pc lets every node vote first; "
     "3pc also waits until every node has the transaction.",
 )
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "local"]),
+    default="linearizable",
+    show_default=True,
+    help="linearizable sees every acknowledged write; local reads the node's own data, which may be stale.",
+)
 timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="Request timeout.")
 
 

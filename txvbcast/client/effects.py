@@ -14,6 +14,7 @@ from txvbcast.wire.client_messages import (
     Changes,
     Items,
     LeaseLeft,
+    ManagerResult,
     Outcome,
     Settled,
     SpanRead,
@@ -169,7 +170,7 @@ class DeliverEvent(msgspec.Struct, frozen=True):
     event: Event
 
 
-Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast, Settled]
+Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult]
 Effect = Union[
     Dial, Close, Send, SetTimer, Using, AllRefused, DeliverCommitted, DeliverFailed, DeliverResponse,
     DeliverQueryFailed, DeliverEvent

@@ -90,6 +90,8 @@ def of_query(message: QueryMessage) -> Footprint:
             return Footprint(message.rm, (with_prefix(message.prefix.encode()),))
         case wire.ReadSpans(transaction=bytes(transaction)):
             return of_payload(message.rm, transaction)
+        case wire.AskManager():
+            return Footprint(message.rm, (EVERYTHING,))
     return Footprint(None, (EVERYTHING,))
 
 

@@ -96,6 +96,12 @@ class Queries:
         if type(query.message) in _NEWER_QUERIES and link.newest < _NEWER_QUERIES[type(query.message)]:
             self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", FailureKind.BAD_REQUEST)
             return
+        if isinstance(query.message, wire.AskManager) and len(query.message.payload) > link.payload_bytes_max:
+            size, limit = len(query.message.payload), link.payload_bytes_max  # the node might close the connection
+            self._fail(
+                query, f"a payload of {size} bytes exceeds limits.payload ({limit} bytes)", FailureKind.BAD_REQUEST
+            )
+            return
         self._number += 1
         message: Any = msgspec.structs.replace(query.message, query=self._number)
         if query.deadline_s is not None and hasattr(message, "timeout_ms"):
@@ -163,7 +169,7 @@ class Queries:
             return
         query.asked -= 1
         if query.asked == 0 and self._open.pop(query.ticket, None) is not None:
-            failure = CallFailure(message.kind, message.reason, code=message.code or "")
+            failure = CallFailure(message.kind, message.reason, code=message.code or "", is_veto=bool(message.veto))
             self._out.append(DeliverQueryFailed(query.ticket, failure))
 
     def on_no_quorum(self, now_s: float, link: NodeLink, message: wire.QueryFailed, may_retry: bool) -> None:

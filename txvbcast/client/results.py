@@ -15,7 +15,7 @@ from txvbcast.client.failures import BadRequest, ClientClosed
 from txvbcast.client.query import Barrier
 from txvbcast.errors import Committed, Settlement, SubmissionError, unsettled
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.arguments import count, text
+from txvbcast.wire.arguments import count, data, text
 
 #: The number of keys in one page of a local listing.
 LISTING_KEYS = 1000
@@ -137,6 +137,15 @@ def get_keys(rm: str, key: str, consistency: str) -> wire.GetKeys:
     :raises ValueError: the consistency is unknown.
     """
     return wire.GetKeys(1, text("rm", rm), (text("key", key),), is_linearizable(consistency), 1)
+
+
+def ask_manager(rm: str, payload: bytes, consistency: str) -> wire.AskManager:
+    """Build the query that reads a resource manager.
+
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: the consistency is unknown.
+    """
+    return wire.AskManager(1, text("rm", rm), data("payload", payload), is_linearizable(consistency), 1)
 
 
 def barrier(member: str | int, rm: str) -> Barrier:

@@ -19,7 +19,15 @@ from txvbcast.client.query import QueryMessage
 from txvbcast.wire import client_messages as wire
 
 #: The queries that follow earlier writes. A lease renewal must not wait, and a write may need the vote of ``serve``.
-_READS: Final = (wire.GetKeys, wire.ListKeys, wire.ReadSpans, wire.AskOutcome, wire.Settle, wire.AskStatus)
+_READS: Final = (
+    wire.GetKeys,
+    wire.ListKeys,
+    wire.ReadSpans,
+    wire.AskOutcome,
+    wire.Settle,
+    wire.AskStatus,
+    wire.AskManager,
+)
 
 
 def release(gate: Deferred[None]) -> None:

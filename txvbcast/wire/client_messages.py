@@ -621,6 +621,34 @@ class VotesCast(msgspec.Struct, frozen=True):
     query: Positive
 
 
+class AskManager(msgspec.Struct, frozen=True):
+    """Reads a resource manager through its ``query`` method. The response is :class:`ManagerResult`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar rm: the name of the resource manager.
+    :ivar payload: what to read, in that resource manager's own encoding.
+    :ivar linearizable: whether the read is linearizable; otherwise it sees the state that this node has applied.
+    :ivar timeout_ms: the time after which the node fails the query.
+    """
+
+    query: Positive
+    rm: str
+    payload: bytes
+    linearizable: bool
+    timeout_ms: Positive
+
+
+class ManagerResult(msgspec.Struct, frozen=True):
+    """The response to :class:`AskManager`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar result: the bytes that the resource manager has returned.
+    """
+
+    query: Positive
+    result: bytes
+
+
 class AskOutcome(msgspec.Struct, frozen=True):
     """Requests a transaction's outcome from the log that this node has applied. The response is :class:`Outcome`.
 
@@ -772,22 +800,24 @@ class QueryFailed(msgspec.Struct, frozen=True):
     :ivar kind: the kind of failure.
     :ivar reason: a human-readable explanation.
     :ivar code: for :class:`Settle`, the cause of an unknown outcome, as in :class:`Failed`.
+    :ivar veto: for :class:`AskManager`, true if ``kind`` is ``aborted``, and ``reason`` is the resource manager's veto.
     """
 
     query: Positive
     kind: FailureKind
     reason: str
     code: str | msgspec.UnsetType = msgspec.UNSET
+    veto: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 Query = (
     GetKeys | ListKeys | AskOutcome | AskStatus | Follow | AskChanges | ReadSpans | AskLease | AskWork | CastVotes
-    | Settle
+    | Settle | AskManager
 )  # fmt: skip
 ToNode = Union[ClientHello, Submit, Query, Unfollow, Ping]
 ToClient = Union[
     Welcome, Refused, Leaving, Pong, Committed, Failed, Values, Items, Outcome, Status, Following, Event, QueryFailed,
-    Changes, Spans, LeaseLeft, Work, VotesCast, Settled,
+    Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult,
 ]  # fmt: skip
 ClientMessage = Union[ToNode, ToClient]
 
@@ -799,6 +829,7 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     158: Follow, 159: Unfollow, 160: Event, 161: QueryFailed, 162: Following,
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
     169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast, 173: Settle, 174: Settled,
+    175: AskManager, 176: ManagerResult,
 }  # fmt: skip
 #: The highest message type number to assume for a node that does not report one in its Welcome.
 FIRST_NEWEST: Final = 162

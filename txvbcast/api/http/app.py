@@ -31,6 +31,7 @@ from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.operations import OperationRequests
 from txvbcast.api.http.problems import Problem, problem_from
+from txvbcast.api.http.queries import QueryRequests
 from txvbcast.api.http.reverts import RevertRequests
 from txvbcast.api.http.revocations import RevocationRequests
 from txvbcast.api.http.routing import Routes, Unavailable
@@ -73,6 +74,7 @@ class HttpApi:
         LoginRequests,
         MemberRequests,
         OperationRequests,
+        QueryRequests,
         RevertRequests,
         RevocationRequests,
         Support,
@@ -126,6 +128,7 @@ class HttpApi:
             LoginRequests: LoginRequests(users),
             MemberRequests: MemberRequests(node),
             OperationRequests: OperationRequests(node, reload),
+            QueryRequests: QueryRequests(node),
             RevertRequests: RevertRequests(node, access),
             RevocationRequests: RevocationRequests(node, users) if users else Unavailable("this node stores no users"),
             Support: support or Unavailable("this node has no configuration to include in a diagnostic bundle"),

@@ -33,7 +33,7 @@ _QUOTED_CHARS_MAX: Final = 80
 
 #: The paths that count as client traffic, which is rejected under overload. All other paths are for operators, and are
 #: always served.
-_CLIENT_PATHS = (b"/v1/tx", b"/v1/settlements", b"/v1/kv", b"/v1/leases", b"/v1/events")
+_CLIENT_PATHS = (b"/v1/tx", b"/v1/settlements", b"/v1/query", b"/v1/kv", b"/v1/leases", b"/v1/events")
 
 #: The only path to which another site may post. Its handler requires a token from such a site.
 CROSS_SITE_PATH: Final = "/page/end-absence"

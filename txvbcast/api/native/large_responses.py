@@ -21,7 +21,7 @@ def _size_of(response: m.ToClient) -> int:
         return sum([len(each.key) + len(each.value) for each in response.items])
     if isinstance(response, m.Spans):
         return sum([len(each.key) + len(each.value) for span in response.spans for each in span.keys])
-    return len(response.result) if isinstance(response, m.Outcome | m.Settled) else 0
+    return len(response.result) if isinstance(response, m.Outcome | m.Settled | m.ManagerResult) else 0
 
 
 class LargeResponses:

@@ -10,6 +10,7 @@ from txvbcast.security.requirements import (
     ASK_LEASE,
     NOTHING,
     OUTCOME,
+    READ_ALL,
     READ_KEYS,
     SETTLE,
     WRITE_ALL,
@@ -28,6 +29,7 @@ REQUIREMENTS: Final[Mapping[type, Requirement]] = {
     m.ListKeys: READ_KEYS,
     m.ReadSpans: READ_KEYS,
     m.AskChanges: READ_KEYS,
+    m.AskManager: READ_ALL,
     m.AskLease: ASK_LEASE,
     m.AskOutcome: OUTCOME,
     m.Settle: SETTLE,
@@ -63,13 +65,16 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:
-    """Return the action and key range for which a long poll or subscription needs permission while it is open.
+    """Return the action and key range for which a query needs permission for as long as it is open.
 
-    Return None for other queries, whose permissions are checked only once.
+    That concerns long polls, subscriptions and reads of a manager. Return None for other queries, whose permissions are
+    checked only once.
     """
     match query:
         case m.AskChanges():
             return Action.READ, with_prefix(query.prefix.encode())
+        case m.AskManager():
+            return Action.READ, EVERYTHING
         case m.AskWork():
             return Action.WRITE, EVERYTHING
         case m.Follow():

@@ -3,6 +3,8 @@
 import json
 import sys
 
+import click
+
 from txvbcast.runtime.text import printable_lines
 
 
@@ -14,6 +16,11 @@ def is_terminal() -> bool:
 def value_output(value: bytes) -> bytes | str:
     """Return a value in the form in which it can be written to stdout."""
     return printable_lines(value.decode(errors="backslashreplace")) if is_terminal() else value
+
+
+def print_value(value: bytes) -> None:
+    """Print a value unchanged. On a terminal, escape its control characters, and end its last line."""
+    click.echo(value_output(value), nl=is_terminal() and not value.endswith(b"\n"))
 
 
 def json_output(line: bytes) -> bytes:
