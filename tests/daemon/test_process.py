@@ -151,6 +151,17 @@ class ProcessTests(unittest.TestCase):
         self.assertEqual((adopted.stdout.split(), adopted.stderr), (["0", "0"], ""))
         self.assertFalse((self.directory / "node1.pid").exists())
 
+    def test_hook_of_a_daemon_gets_the_callers_locale(self) -> None:
+        hook = {"event": "master_changed", "command": ["sh", "-c", "echo $LC_CTYPE >new; mv new locale"]}
+        self.configure(f"hooks: [{json.dumps(hook)}]")
+        environment = {"PATH": os.defpath, "PYTHONPATH": str(ROOT), "LC_CTYPE": "POSIX"}
+        subprocess.run(self.command(), check=True, env=environment, timeout=TIMEOUT_S)
+        pid_file, locale = self.directory / "node1.pid", self.directory / "locale"
+        self.addCleanup(wait, "the daemon has exited", lambda: not pid_file.exists())
+        self.addCleanup(os.kill, int(pid_file.read_text()), signal.SIGTERM)
+        wait("the hook has run", locale.exists)
+        self.assertEqual(locale.read_text(), "POSIX\n")
+
     def test_command_returns_if_the_daemon_is_stopped_while_it_waits_for_a_database(self) -> None:
         manager = {"name": "seats", "plugin": "sql-seats", "options": {"url": f"postgresql:///x?host={self.directory}"}}
         with (self.directory / "node1.yaml").open("a") as file:

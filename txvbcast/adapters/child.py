@@ -15,6 +15,7 @@ from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.node.processes.command_group import ProcessGroup
+from txvbcast.runtime.children import caller_environb
 from txvbcast.runtime.text import quote_output
 
 log = Logger()
@@ -88,7 +89,7 @@ class ChildProcess(ProcessGroup):
         """
         program = self._words[0]
         try:
-            self._spawn(os.environb)
+            self._spawn(caller_environb())
         except OSError as error:
             raise PlatformUnreachable(f"{program!r} cannot be run: {error.strerror}") from error
 

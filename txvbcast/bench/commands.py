@@ -4,7 +4,6 @@ import os
 import resource
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ from txvbcast.bench.report import number, progress, write_report
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
+from txvbcast.runtime.children import PYTHON
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
@@ -42,7 +42,7 @@ BOUNDS: Final = {"--help": 6.0, "kv import": 8.0, "kv list": 2.5, "kv get --pref
 #: The rows whose highest CPU time is a multiple of that of ``vbcast kv get``.
 SHORT_BOUNDS: Final = {"members list": 2.0, "backup": 2.0, "kv lock": 2.0}
 
-_VBCAST: Final = (sys.executable, "-c", "from txvbcast.cli.main import main; raise SystemExit(main())")
+_VBCAST: Final = (*PYTHON, "-c", "from txvbcast.cli.main import main; raise SystemExit(main())")
 
 Work = Callable[[], object]
 

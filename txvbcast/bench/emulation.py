@@ -25,6 +25,7 @@ from typing import Final, NoReturn
 import click
 
 from txvbcast.deploy.local_cluster import BASE_PORTS, ENDS
+from txvbcast.runtime.children import PYTHON
 
 #: The environment variable that tells a benchmark its round-trip time and sync time, in milliseconds.
 VARIABLE: Final = "TXVBCAST_BENCH_DELAYS"
@@ -42,7 +43,7 @@ _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 _TUNSETOFFLOAD, _IFF_VNET_HDR, _TUN_F_CSUM, _TUN_F_TSO4 = 0x400454D0, 0x4000, 0x01, 0x02
 #: The size of ``struct virtio_net_hdr``, which precedes each packet.
 _HEADER_BYTES: Final = 10
-_VBCAST: Final = (sys.executable, "-c", "from txvbcast.cli.main import main; raise SystemExit(main())")
+_VBCAST: Final = (*PYTHON, "-c", "from txvbcast.cli.main import main; raise SystemExit(main())")
 
 
 def delays() -> dict[str, float]:
@@ -60,7 +61,7 @@ def restart_with_delays(rtt_ms: float, sync_ms: float, arguments: Sequence[str])
         _require("--sync", "strace", "strace")
         command = [*strace_command(sync_ms), "-DD", "--seccomp-bpf", *command]
     if rtt_ms:
-        command = [*_unshare("--rtt"), sys.executable, "-m", __name__, *command]
+        command = [*_unshare("--rtt"), *PYTHON, "-m", __name__, *command]
     os.execvpe(command[0], command, {**os.environ, VARIABLE: f"{rtt_ms} {sync_ms}"})
 
 

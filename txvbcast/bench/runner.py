@@ -2,7 +2,6 @@
 
 import contextlib
 import subprocess
-import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +13,7 @@ import msgspec
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import host_info
 from txvbcast.bench.load import READY, LoadResult, LoadSpec, MeasurementWindow, merged, spread
+from txvbcast.runtime.children import PYTHON
 from txvbcast.runtime.text import printable
 
 #: Seconds of the same load before each measurement window, to exclude startup effects.
@@ -148,7 +148,7 @@ class LoadProcesses:
         return {name: process.pid for name, process in zip(names, self._processes, strict=True)}
 
     def __enter__(self) -> LoadProcesses:
-        command = [sys.executable, "-m", "txvbcast.bench.process"]
+        command = [*PYTHON, "-m", "txvbcast.bench.process"]
         try:
             for part in self._parts:
                 # Their stderr output is short enough to fit in the pipe.

@@ -4,13 +4,13 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from typing import Final
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.runtime.children import PYTHON
 from txvbcast.runtime.paths import exists
 
 #: The lock's TTL. A holder that resumes has a third of it to renew, so a shorter one would not suit a busy machine.
@@ -36,7 +36,7 @@ class LockHolder:
         words = ["--json", "--node", self._api.url, "kv", "lock", "--ttl", f"{TTL_S}s", self._name]
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "txvbcast.cli.main", *words, "--", *_COMMAND, str(self._acquired)],
+                [*PYTHON, "-m", "txvbcast.cli.main", *words, "--", *_COMMAND, str(self._acquired)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

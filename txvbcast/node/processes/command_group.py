@@ -15,6 +15,8 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txvbcast.node.processes.command_launcher import saved_locale
+
 #: Time to wait after SIGKILL, so that an unkillable program does not block the node.
 KILLED_S: Final = 2.0
 #: Interval at which a process group is checked while a time limit runs.
@@ -62,7 +64,8 @@ class ProcessGroup(ProcessProtocol):
         """
         # Given a working directory or a user, Twisted would fork, which takes 20 ms in a 500 MB node.
         words = [sys.executable, "-I", "-S", str(_LAUNCHER), str(folder or ""), str(lock or ""), *self._words]
-        self._reactor.spawnProcess(self, words[0], words, dict(environment), childFDs={0: stdin, 1: "r", 2: "r"})
+        variables = {**environment, **saved_locale(environment.get(b"LC_CTYPE"))}
+        self._reactor.spawnProcess(self, words[0], words, variables, childFDs={0: stdin, 1: "r", 2: "r"})
 
     def terminate(self, grace_s: float) -> None:
         """Send SIGTERM to the group, and SIGKILL after ``grace_s`` seconds, unless it is already being terminated."""

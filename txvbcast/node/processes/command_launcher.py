@@ -13,6 +13,22 @@ import sys
 UMASK = 0o022
 #: The lowest file descriptor for the lock. Shell scripts use and close the low ones.
 LOCK_DESCRIPTOR = 100
+#: The variable that carries the program's ``LC_CTYPE`` past this script's Python, which may set its own. It is no
+#: argument, because a running node uses the script of whichever version is installed.
+_SAVED_LOCALE = b"TXVBCAST_SAVED_LC_CTYPE"
+
+
+def saved_locale(value: bytes | None) -> dict[bytes, bytes]:
+    """Return the variable that makes this script give the program ``value`` as its ``LC_CTYPE``, or none for None."""
+    return {_SAVED_LOCALE: b"unset" if value is None else b"=" + value}
+
+
+def _restore_locale() -> None:
+    saved = os.environb.pop(_SAVED_LOCALE, b"")
+    if saved == b"unset":
+        os.environb.pop(b"LC_CTYPE", None)
+    elif saved:
+        os.environb[b"LC_CTYPE"] = saved.removeprefix(b"=")
 
 
 def main(folder: str, lock: str, *command: str) -> None:
@@ -24,6 +40,7 @@ def main(folder: str, lock: str, *command: str) -> None:
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that
         signal.signal(number, signal.SIG_DFL)
     os.setsid()
+    _restore_locale()
     if folder:
         os.umask(UMASK)
     try:

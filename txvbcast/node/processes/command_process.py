@@ -14,6 +14,7 @@ from txvbcast.config import Config
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.units import format_duration, format_size
 from txvbcast.node.processes.command_group import ProcessGroup
+from txvbcast.runtime.children import caller_environb
 
 log = Logger("txvbcast.node.command_process")
 
@@ -159,7 +160,7 @@ def _environment(variables: Mapping[str, str]) -> dict[bytes, bytes]:
     """
     inherited = {
         name: value
-        for name, value in os.environb.items()
+        for name, value in caller_environb().items()
         if name not in _SYSTEMD_VARIABLES and not name.startswith(b"VBCAST_")
     }
     added = {
