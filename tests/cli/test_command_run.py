@@ -73,7 +73,7 @@ class SignalTests(SynchronousTestCase):
         self.assertEqual(self.ended(process), -signal.SIGKILL)
 
     def test_leftovers_are_ended_on_request(self) -> None:
-        self.assertEqual(self.ended(self.start("sleep 60 & echo ready", 0.1, ends_leftovers=True)), 1)
+        self.assertEqual(self.ended(self.start("(sleep 60; :) & echo ready", 0.1, ends_leftovers=True)), 1)
 
     def test_leftovers_survive_a_normal_exit_by_default(self) -> None:
         process = self.start("exec 3<&0; cat <&3 & echo ready")

@@ -31,6 +31,8 @@ sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[2]), **options).run()
 PROGRAM = f"exec {shlex.quote(sys.executable)} -S {shlex.quote(spawning_program.__file__)}"
 #: Prints its ID from a session of its own, and keeps no pipe open.
 DETACHED = "setsid sh -c 'echo $$; exec sleep 120 >&- 2>&-'"
+#: The same with another program, because an orphaned ``sleep`` is not waited for.
+DAEMON = "setsid sh -c 'echo $$; exec tail -f /dev/null >/dev/null 2>&1'"
 #: Stays in the command's group until stdin is closed. It prints the command's ID, and responds to SIGWINCH.
 FILTER = "exec 3<&0; (trap 'echo alive' WINCH; cat <&3 & echo $$; until wait; do :; done; echo finished) &"
 #: Makes /proc seem to hide every ``sleep``, as the mount option hidepid does with a process that is not dumpable.
@@ -251,7 +253,7 @@ class DescendantTests(RunnerCase):
     def test_process_that_survives_sigkill_is_named_and_awaited(self) -> None:
         """No test can make a system call stall, so the runner's signals to other groups are dropped instead."""
         setup = "descendants.Descendants._targets = lambda *_: set(); command_run.KILLED_S = 0.1"
-        process = self.start(f"{DETACHED}; :", "0.1", setup=setup)
+        process = self.start(f"{DAEMON}; :", "0.1", setup=setup)
         survivor = self.read_pid(process)
         process.terminate()
         self.assert_awaited(process, survivor, "still there 0.1 s after SIGKILL", 143)
@@ -312,10 +314,10 @@ class FinishingGroupTests(RunnerCase):
 
     def test_group_that_does_not_finish_in_time_is_named_and_turns_only_success_into_failure(self) -> None:
         for grace, code, expected in ("0.1", 0, 1), ("0", 0, 1), ("0.1", 7, 7):
-            script = f"sleep 120 & until [ $(cat /proc/$!/comm) = sleep ]; do :; done; echo $!; exit {code}"
+            script = f"tail -f /dev/null & until [ $(cat /proc/$!/comm) = tail ]; do :; done; echo $!; exit {code}"
             code, (pid,), warnings = self.ended(self.start(script, grace))
             self.assertEqual(code, expected)
-            cause = f"process {pid} (sleep) was still running {grace} s after the command had exited"
+            cause = f"process {pid} (tail) was still running {grace} s after the command had exited"
             self.assertIn(f"the job may be incomplete: {cause}", warnings)
             self.assertIn("raise --kill-after", warnings)
             self.assertNotIn("left process", warnings)
@@ -330,7 +332,9 @@ class FinishingGroupTests(RunnerCase):
 
     def test_lost_lock_during_the_wait_keeps_its_own_deadline(self) -> None:
         setup = "command_run.CommandRun._on_signal = lambda run, number, _: number == signal.SIGHUP and run.end(0.1)"
-        process = self.start("trap '' TERM; sleep 999 & echo $$", setup=f"signal.signal(1, signal.SIG_DFL); {setup}")
+        process = self.start(
+            "trap '' TERM; tail -f /dev/null & echo $$", setup=f"signal.signal(1, signal.SIG_DFL); {setup}"
+        )
         command = int(process.stdout.readline())
         wait_until(lambda: not exists(command))
         process.send_signal(signal.SIGHUP)
@@ -344,11 +348,11 @@ class FinishingGroupTests(RunnerCase):
         self.assertEqual(process.stdout.read(), b"")
 
     def test_command_that_dies_from_a_signal_causes_no_wait(self) -> None:
-        self.assertEqual(self.ended(self.start("sleep 999 & kill -KILL $$")), (137, [], ""))
+        self.assertEqual(self.ended(self.start("tail -f /dev/null & kill -KILL $$")), (137, [], ""))
 
     def test_other_group_is_ended_only_after_the_wait_and_keeps_the_code(self) -> None:
         """The filter may need that process, as ``>(ssh …)`` needs its master."""
-        process = self.start(f"{DETACHED} & read line; {FILTER}")
+        process = self.start(f"{DAEMON} & read line; {FILTER}")
         daemon = self.read_pid(process)
         process.stdin.write(b"\n")
         command = int(process.stdout.readline())
@@ -379,3 +383,72 @@ class FinishingGroupTests(RunnerCase):
         self.assert_filter_is_alive(process)
         process.stdin.close()
         self.assertEqual(self.ended(process), (0, ["finished"], ""))
+
+
+@extended
+class OrphanedSleepTests(RunnerCase):
+    """Unless a test sets one, the time until SIGKILL is infinite, so a wait for a ``sleep`` would time out."""
+
+    #: Waits until the latest background process has executed ``sleep``.
+    STARTED = "until [ $(cat /proc/$!/comm) = sleep ]; do :; done"
+
+    def test_job_that_has_stopped_its_watchdog_keeps_its_code(self) -> None:
+        for code in 0, 7:
+            process = self.start(f"(sleep 999 & echo $!; wait; kill $$) & read line; kill $!; exit {code}")
+            sleep = self.read_pid(process)
+            process.stdin.close()
+            self.assertEqual((self.ended(process), exists(sleep)), ((code, [], ""), False))
+
+    def test_sleep_needs_no_time_to_finish(self) -> None:
+        self.assertEqual(self.ended(self.start(f"sleep 999 & {self.STARTED}", "0")), (0, [], ""))
+
+    def test_sleep_that_ignores_sigterm_or_is_stopped_is_ended(self) -> None:
+        for rest, code in ("", 0), ("kill -STOP $!", 0), ("kill -KILL $$", 137):
+            process = self.start(f"trap '' TERM; sleep 999 & {self.STARTED}; {rest}")
+            self.assertEqual(self.ended(process), (code, [], ""))
+
+    def test_filter_whose_pipe_a_sleep_holds_can_finish(self) -> None:
+        pipe = shlex.quote(os.path.abspath(self.mktemp()))
+        for prefix in "", "setsid":
+            script = f"mkfifo {pipe}; sort <{pipe} & exec >{pipe}; rm {pipe}; {prefix} sleep 999 & echo b; echo a"
+            self.assertEqual(self.ended(self.start(script)), (0, ["a", "b"], ""))
+
+    def test_subshell_keeps_its_sleep_while_an_orphan_is_ended(self) -> None:
+        process = self.start("(sleep 999 & echo $!; wait; echo finished) & read line; sleep 999 & echo $!; cat")
+        awaited = self.read_pid(process)
+        wait_until(lambda: psutil.Process(awaited).name() == "sleep")
+        process.stdin.write(b"\n")
+        orphan = self.read_pid(process)
+        process.stdin.close()
+        wait_until(lambda: not exists(orphan))
+        self.assertRaises(subprocess.TimeoutExpired, process.wait, 0.5)
+        os.kill(awaited, signal.SIGTERM)
+        self.assertEqual(self.ended(process)[:2], (0, ["finished"]))
+
+    def test_subshell_that_waits_too_long_for_its_sleep_fails_the_job(self) -> None:
+        code, lines, warnings = self.ended(self.start("(sleep 999; echo finished) &", "0.1"))
+        self.assertEqual((code, lines), (1, []))
+        self.assertIn("the job may be incomplete", warnings)
+
+    def test_child_of_a_sleep_is_awaited(self) -> None:
+        process = self.start("exec 3<&0; (cat <&3 & exec sleep 999) & echo $!")
+        sleep = int(process.stdout.readline())
+        wait_until(lambda: not exists(sleep))
+        process.stdin.write(b"finished\n")
+        process.stdin.close()
+        self.assertEqual(self.ended(process), (0, ["finished"], ""))
+
+    def test_script_named_sleep_is_work(self) -> None:
+        script = Path(self.mktemp()).absolute().with_name("sleep")
+        script.write_text("#!/bin/sh\nread line <&3\n")
+        script.chmod(0o755)
+        code, _, warnings = self.ended(self.start(f"exec 3<&0; {shlex.quote(str(script))} & {self.STARTED}", "0.1"))
+        self.assertEqual(code, 1)
+        self.assertIn("(sleep) was still running", warnings)
+
+    def test_sleep_of_an_earlier_process_or_of_a_kept_background_is_spared(self) -> None:
+        sleep = f"sleep 120 >&- 2>&- & {self.STARTED}; echo $!"
+        for script, before, setup in ("sleep 999 &", sleep, ""), (sleep, "", "options['keeps_background'] = True"):
+            process = self.start(script, before=before, setup=setup)
+            spared = self.read_pid(process)
+            self.assertEqual((process.wait(WAIT_S), is_running(spared)), (0, True))

@@ -45,12 +45,12 @@ class LeadTests(Revisions, CliCase):
     async def test_group_of_a_command_that_ends_may_finish_within_the_given_time(self) -> None:
         child = self.lead("--kill-after", "never", script=f"({OUTLIVE}; sleep 0.2; echo finished) &")
         self.assertEqual((await child.done, child.out, self.keys()), (0, b"alone\nfinished\n", []))
-        child = self.lead("--json", "--kill-after", "100ms", script="sleep 999 &")
+        child = self.lead("--json", "--kill-after", "100ms", script="(sleep 999; :) &")
         self.assertEqual((await child.done, json.loads(child.out)["exit_code"], self.keys()), (1, 1, []))
         self.assertIn(b"vbcast: the job may be incomplete: ", child.err)
 
     async def test_step_down_does_not_wait_for_a_finishing_group_and_fails(self) -> None:
-        holder = self.lead("--runs-on", "n2", "--kill-after", "never", script=f"({OUTLIVE}; sleep 999) &")
+        holder = self.lead("--runs-on", "n2", "--kill-after", "never", script=f"({OUTLIVE}; sleep 999; :) &")
         await until(lambda: holder.out or b"releasing" in holder.err)
         standby = self.start("kv", "lock", "job", "--", "true")
         self.assertEqual((await standby.done, await holder.done, holder.out), (0, 1, b"alone\n"))

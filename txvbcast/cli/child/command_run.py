@@ -23,6 +23,7 @@ from txvbcast.cli.child.kill_after import GRACE_S
 from txvbcast.cli.child.process_table import ProcessInfo
 from txvbcast.cli.child.watchdog import Watchdog
 from txvbcast.cli.terminal import Terminal
+from txvbcast.runtime.children import caller_environ
 
 #: The shell's exit codes for a command that is not found or not executable.
 NOT_FOUND: Final = 127
@@ -68,13 +69,14 @@ class CommandRun:
     and Ctrl-\\ are only forwarded while the command runs, because an interactive one may handle them and continue.
 
     :param output_on_stderr: redirect the command's stdout to stderr.
-    :param environment: variables to add to this process's environment.
+    :param environment: variables to add to the environment of this process's caller.
     :param grace_s: may be infinite. It does not apply to :meth:`end`.
     :param tracks_descendants: where the system has subreapers, also end the processes outside the command's group, and
         wait for all without a time limit. An orphan is signalled like the command. A process whose parent still runs is
         left to that parent until SIGKILL.
     :param keeps_background: leave the other processes running if the command exits of its own accord. Otherwise its
-        group gets ``grace_s`` to finish, because a shell does not wait for a filter such as ``>(gzip)``.
+        group gets ``grace_s`` to finish, because a shell does not wait for a filter such as ``>(gzip)``. With
+        ``tracks_descendants``, an orphaned ``sleep`` is killed instead.
     :param warn: receives a message about SIGKILL, about a group that does not finish, and about processes that cannot
         be ended.
     :param on_background: receives a phrase that names the processes outside the command's group which are ended
@@ -96,7 +98,7 @@ class CommandRun:
     ) -> None:
         self._command = command
         self._output = sys.stderr if output_on_stderr else None
-        self._environment = {**os.environ, **(environment or {})}
+        self._environment = {**caller_environ(), **(environment or {})}
         self._grace_s = grace_s
         self._tracks_descendants = tracks_descendants
         self._keeps_background = keeps_background
@@ -178,10 +180,15 @@ class CommandRun:
         """
         self._finish_s = time.monotonic() + self._grace_s
         warn_s, cause = time.monotonic() + SILENT_WAIT_S, ""
+        killed: set[ProcessInfo] = set()
         while not cause and (running := self._processes.running_in_group()) is not None:
+            killed = killed.intersection(running) | self._kill_sleeps(self._processes.find())
+            work = [each for each in running if each not in killed]
+            has_work = bool(work) or not running  # the latter means that /proc hides the group's members
+            running = work or running
             who = _named(running, with_programs=True) if running else f"process group {self._group}"
             subject = f"{who} {'were' if len(running) > 1 else 'was'} still running"
-            if time.monotonic() >= self._finish_s:
+            if has_work and time.monotonic() >= self._finish_s:
                 cause = (
                     f"{subject} {self._grace_s:g} s after the command had exited; sending SIGTERM. Make the command "
                     "wait for its processes or stop them, or raise --kill-after"
@@ -208,8 +215,19 @@ class CommandRun:
             self._on_background(_named(left))
         if signal.SIGTERM not in self._sent:
             self._terminate(signal.SIGTERM, self._grace_s)
-        while not self._processes.have_ended(self._pursue(), signal.SIGKILL in self._sent):
+        while not self._processes.have_ended(found := self._pursue(), signal.SIGKILL in self._sent):
+            self._kill_sleeps(found)
             self._handle_next_signal()
+
+    def _kill_sleeps(self, found: Sequence[ProcessInfo]) -> set[ProcessInfo]:
+        """Kill each orphaned ``sleep`` among the processes that have outlived the command, and return them.
+
+        ``(sleep 600; kill $$) & work; kill $!`` leaves one. Nothing follows it, but it can keep a filter's pipe open,
+        and may have inherited that SIGTERM is ignored.
+        """
+        sleeps = {each for each in found if each.is_child and each.is_sleep and each.accepts_signals}
+        self._processes.signal((each.pid for each in sleeps), signal.SIGKILL)
+        return sleeps
 
     def _pursue(self) -> list[ProcessInfo]:
         """Send SIGTERM to new orphans, or SIGKILL to everything once the time is up. Return the processes found."""

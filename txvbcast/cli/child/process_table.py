@@ -40,6 +40,14 @@ class ProcessInfo:
         """Whether the current process has the permission to signal it."""
         return not isinstance(_probe(self.pid), PermissionError)
 
+    @property
+    def is_sleep(self) -> bool:
+        """Whether it runs the system's ``sleep``. A script of that name has its interpreter as the first argument."""
+        if self.name != "sleep":
+            return False
+        program = os.path.basename(_read(f"/proc/{self.pid}/cmdline").partition("\0")[0])
+        return program in ("sleep", "coreutils")  # some distributions build coreutils as one binary
+
 
 def read_processes() -> list[ProcessInfo]:
     """Return every process that /proc shows. See proc_pid_stat(5) for the fields.
