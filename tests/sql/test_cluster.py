@@ -3,8 +3,9 @@
 from pathlib import Path
 
 import attrs
-from twisted.internet.defer import DeferredList, gatherResults
+from twisted.internet.defer import Deferred, DeferredList, gatherResults
 from twisted.internet.threads import deferToThread
+from zope.interface import implementer
 
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.polling import until
@@ -18,12 +19,25 @@ from txvbcast.cli.diagnostics.doctor import of_status
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port, is_settled
-from txvbcast.errors import Aborted
+from txvbcast.errors import Aborted, NoQuorum, Vetoed
+from txvbcast.sql import IQueryableSqlManager, Veto
 from txvbcast.store.replaced_rows import ReplacedRowsFolder
 
 PRICE = "ALTER TABLE seats ADD COLUMN price INT"
 #: A transaction that a fault blocks would fail only after this long, and a passing one needs about a second.
 TIMEOUT_S = 30
+
+
+@implementer(IQueryableSqlManager)
+class Owners(Seats):
+    def query(self, cursor, payload):
+        if not (row := cursor.execute("SELECT owner FROM seats WHERE seat = %s", (payload.decode(),)).fetchone()):
+            raise Veto("the seat is free")
+        return row[0].encode()
+
+
+class GroupedOwners(Owners):
+    group_commit = True
 
 
 class ClusterCase(SqlCase):
@@ -118,6 +132,58 @@ class Cluster(ClusterCase):
             self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
         await self.send(1, statements(SOLD))
         await self.assert_converges(1)
+
+
+@for_dialects(globals())
+@extended
+class Queries(ClusterCase):
+    def ask(self, node_id, seat, consistency="linearizable"):
+        return self.nodes[node_id - 1].query("seats", seat, consistency, TIMEOUT_S)
+
+    async def check_reads_follow_writes(self, kind):
+        async def book(writer):
+            for number in range(8):
+                seat = b"s%d-%d" % (writer, number)
+                await self.assert_fails(self.ask(1 + number % 3, seat), "the seat is free", error=Vetoed)
+                await self.send(1 + writer % 3, seat + b" ann")
+                self.assertEqual(await gatherResults([self.ask(node, seat) for node in (1, 2, 3)]), [b"ann"] * 3)
+
+        await self.form([self.seats() for _ in range(3)], kind)
+        await gatherResults([Deferred.fromCoroutine(book(writer)) for writer in range(6)])
+        await self.assert_fails(self.ask(1, b"\xff"), "raised UnicodeDecodeError", error=Aborted)
+        await self.nodes[2].stopService()
+        await self.assert_fails(self.ask(3, b"s0-0", "local"), error=NoQuorum)
+        await self.send(1, b"a1 bob")
+        self.nodes[2] = Service(load(self.paths[2]), [kind("seats", self.databases[2].url)], on_halt=self.halts.append)
+        self.nodes[2].startService()
+        await self.assert_fails(self.ask(3, b"a1", "local"), error=NoQuorum)
+        await self.nodes[2].listening
+        await until(lambda: not self.nodes[2].driver.is_starting)
+        self.assertEqual(await self.ask(3, b"a1"), b"bob")
+
+    async def test_every_node_reads_each_acknowledged_write(self):
+        await self.check_reads_follow_writes(Owners)
+
+    async def test_every_node_reads_each_acknowledged_write_with_group_commit(self):
+        await self.check_reads_follow_writes(GroupedOwners)
+
+
+@for_dialects(globals(), "sqlite")
+@extended
+class RefusedQueries(ClusterCase):
+    async def test_database_in_doubt_is_not_read(self):
+        await self.form([self.seats(SOLD), self.seats(SOLD), self.seats()], Owners)
+        await until(lambda: self.nodes[2].status()["databases"][0]["refusal"])
+        for consistency in ("linearizable", "local"):
+            await self.assert_fails(self.nodes[2].query("seats", b"a1", consistency), "other rows", error=NoQuorum)
+
+    async def test_errors_name_their_remedies(self):
+        await self.form([self.seats() for _ in range(3)])
+        query = self.nodes[0].query
+        await self.assert_fails(query("seats", b""), "declare txvbcast.sql.IQueryableSqlManager", error=ValueError)
+        await self.assert_fails(query("kv", b""), "get for a key-value store", error=ValueError)
+        self.assertRaises(TypeError, query, "seats", "text")
+        self.assertRaises(ValueError, query, "seats", b"", "serializable")
 
 
 @for_dialects(globals(), "sqlite")

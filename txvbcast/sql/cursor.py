@@ -1,4 +1,4 @@
-"""The cursor through which ``apply`` uses the database."""
+"""The cursor through which ``apply`` or ``query`` uses the database."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -15,26 +15,30 @@ _ALLOWED: Final = re.compile(
     r"(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|VALUES)\b",
     re.IGNORECASE | re.DOTALL,
 )
+_WRITES: Final = "INSERT, UPDATE, DELETE, REPLACE, MERGE, "
 
 
 class Cursor:
-    """A subset of PEP 249's cursor that is the same for all databases. It is valid until ``apply`` returns.
+    """A subset of PEP 249's cursor that is the same for all databases. It is valid until its method returns.
 
-    Placeholders are ``%s``, and rows are tuples. The first error of a statement decides the transaction's outcome, even
-    if ``apply`` catches it, because some databases cannot continue after an error.
+    Placeholders are ``%s``, and rows are tuples. The first error of a statement decides the method's outcome, even
+    if the method catches it, because some databases cannot continue after an error.
 
     :ivar description: one sequence for each column of the last statement's rows, which begins with the column's name.
         It is None if the statement returns no rows.
     """
 
-    def __init__(self, session: Session, screen: Screen | None = None, batch: Batch | None = None) -> None:
-        """Create a cursor for one run of ``apply``.
+    def __init__(
+        self, session: Session, screen: Screen | None = None, batch: Batch | None = None, *, is_query: bool = False
+    ) -> None:
+        """Create a cursor for one run of ``apply`` or ``query``.
 
         :param screen: checks the statements of a vote.
         :param batch: receives the statements in place of the session.
         """
         self.description: Sequence[Sequence[Any]] | None = None
         self._session, self._screen, self._batch = session, screen, batch
+        self._is_query = is_query
         self._rowcount: int | Callable[[], int] = -1
         self._rows: Iterator[tuple[Any, ...]] = iter(())
         self._error: Exception | None = None
@@ -49,9 +53,9 @@ class Cursor:
             raise self._error
         try:
             if not _ALLOWED.match(sql):
+                method, writes = ("query", "") if self._is_query else ("apply", _WRITES)
                 raise ValueError(
-                    f"apply() cannot run {sql.strip()[:40]!r}; "
-                    "use only SELECT, INSERT, UPDATE, DELETE, REPLACE, MERGE, WITH and VALUES"
+                    f"{method}() cannot run {sql.strip()[:40]!r}; use only SELECT, {writes}WITH and VALUES"
                 )
             if parameters is not None and not isinstance(parameters, tuple | list):
                 raise TypeError(f"the parameters are a {type(parameters).__name__}; pass a tuple or a list")

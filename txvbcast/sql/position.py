@@ -137,23 +137,28 @@ class PositionRow:
 
         :raises Fault: the row is missing or another node's, or the server is read-only.
         """
+        mark = self._own_mark_in(rows)
+        if rows[0][2]:
+            raise Fault(Kind.SERVER, "the server is read-only")
+        return mark
+
+    def _own_mark_in(self, rows: Sequence[Row]) -> tuple[int, int, str]:
         if not rows:
             raise Fault(Kind.SERVER, f"its row in {TABLE} is gone, so it may have lost commits; restart the node")
-        cluster_id, node_id, is_read_only, seq, index, digest, _ = rows[0]
+        cluster_id, node_id, _, seq, index, digest, _ = rows[0]
         if (cluster_id, node_id) != self._owner:
             raise Fault(Kind.SERVER, self._explain_owner(cluster_id, node_id))
-        if is_read_only:
-            raise Fault(Kind.SERVER, "the server is read-only")
         return seq, index, digest
 
     def expect(self, rows: Sequence[Row], expected: Position) -> None:
         """Raise ``Fault`` unless the rows of :attr:`select` show a usable database at the expected position."""
         if (found := self.mark_in(rows)) != expected.mark:
-            raise Fault(
-                Kind.SERVER,
-                f"it has lost commits or was replaced: its last transaction is {found[0]}.{found[1]}, "
-                f"but should be {expected.seq}.{expected.index}; restart the node",
-            )
+            raise _displaced(found, expected)
+
+    def expect_at_least(self, rows: Sequence[Row], earliest: Position) -> None:
+        """Like :meth:`expect`, for a read-only transaction, which may also see later commits."""
+        if (found := self._own_mark_in(rows)) < earliest.mark:
+            raise _displaced(found, earliest)
 
     def update(self, applied_seq: int, old: Position, new: Position) -> str:
         """Return the statement that stores a new position."""
@@ -167,3 +172,11 @@ class PositionRow:
             changes += f", mark = '{new.seq:d}.{new.index:d}'"
             return f"UPDATE {TABLE} JOIN {GUARD} USING (manager) SET {changes} {self._where}"
         return f"UPDATE {TABLE} SET {changes} {self._where}"
+
+
+def _displaced(found: tuple[int, int, str], expected: Position) -> Fault:
+    return Fault(
+        Kind.SERVER,
+        f"it has lost commits or was replaced: its last transaction is {found[0]}.{found[1]}, "
+        f"but should be {expected.seq}.{expected.index}; restart the node",
+    )
