@@ -11,6 +11,7 @@ from typing import IO, Final
 from txvbcast.conformance.loop import Loop, Violation
 from txvbcast.conformance.target import PLACEHOLDER
 from txvbcast.conformance.transcript import printable
+from txvbcast.runtime.children import caller_environ
 
 #: How much of the end of the node's output is kept.
 OUTPUT_BYTES_MAX: Final = 16 << 10
@@ -51,6 +52,7 @@ class NodeProcess:
         try:
             self._process = subprocess.Popen(
                 self._command,
+                env=caller_environ(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

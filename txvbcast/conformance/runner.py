@@ -4,7 +4,6 @@ import contextlib
 import os
 import selectors
 import subprocess
-import sys
 import tempfile
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from txvbcast.conformance.catalog import Case
 from txvbcast.conformance.results import Evidence, Outcome, Result
 from txvbcast.conformance.startup import check_startup
 from txvbcast.conformance.target import Target
+from txvbcast.runtime.children import PYTHON, caller_environ
 
 #: The name and the section of the only result of a program that cannot be tested.
 STARTUP: Final = "startup"
@@ -72,7 +72,7 @@ def run_cases(
 def _distribute(target: Target, waiting: deque[Case], jobs: int, record: Callable[[Result], None]) -> None:
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="vbcast-", ignore_cleanup_errors=True))
-        environment = {**os.environ, **target.to_environment(), "TMPDIR": directory}
+        environment = {**caller_environ(), **target.to_environment(), "TMPDIR": directory}
         busy = stack.enter_context(selectors.DefaultSelector())
         idle: list[tuple[IO[bytes], IO[bytes]]] = []
         while waiting or busy.get_map():
@@ -96,7 +96,7 @@ def _distribute(target: Target, waiting: deque[Case], jobs: int, record: Callabl
 @contextlib.contextmanager
 def _worker(environment: dict[str, str]) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
     """Run a worker, and yield its input and output. It has its own session, so that only the runner receives Ctrl-C."""
-    command = (sys.executable, "-P", "-m", "txvbcast.conformance.worker")
+    command = (*PYTHON, "-P", "-m", "txvbcast.conformance.worker")
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, start_new_session=True) as process:
         assert process.stdin is not None and process.stdout is not None

@@ -2,18 +2,19 @@
 
 import os
 import shlex
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
+
+from txvbcast.runtime.children import PYTHON
 
 PROFILES: Final = ("full", "follower")
 #: The text in a command that is replaced with the path of the configuration file.
 PLACEHOLDER: Final = "{config}"
 #: The installed ``twistd vbcast``, which this interpreter can run even if ``twistd`` is not in ``PATH``.
 DEFAULT_COMMAND: Final = (
-    *(sys.executable, "-P", "-c", "from twisted.scripts.twistd import run; run()"),
+    *(*PYTHON, "-P", "-c", "from twisted.scripts.twistd import run; run()"),
     *("--nodaemon", "--pidfile=", "vbcast", "--config", PLACEHOLDER),
 )
 

@@ -1,6 +1,5 @@
 """Run the command of ``vbcast kv watch -- CMD`` for the changes in a watch event."""
 
-import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -10,6 +9,7 @@ import click
 
 from txvbcast.cli.child.command_run import NOT_FOUND, NOT_RUNNABLE
 from txvbcast.cli.submit import field_bytes
+from txvbcast.runtime.children import caller_environb
 from txvbcast.runtime.text import printable
 
 #: Linux limits a variable, with its name, to 128 KiB.
@@ -58,7 +58,7 @@ def _check_value(change: Mapping[str, Any], seq: object) -> None:
 def _run(
     command: Sequence[str], variables: Mapping[bytes, bytes], value: bytes, output_on_stderr: bool, seq: object
 ) -> None:
-    environment = {name: text for name, text in os.environb.items() if not name.startswith(_PREFIX)}
+    environment = {name: text for name, text in caller_environb().items() if not name.startswith(_PREFIX)}
     environment |= {_PREFIX + name: text for name, text in variables.items() if not _misfit(text)}
     try:
         output = sys.stderr if output_on_stderr else None
