@@ -1,8 +1,6 @@
 """Print each plugin that a node's configuration names, but that this Python cannot load.
 
 Usage: ``python missing_plugins.py CONFIGURATION...``
-
-The package's ``preinst`` contains a copy, and runs it with the Python and the txvbcast that are being replaced.
 """
 
 import sys
@@ -24,7 +22,7 @@ def configured(path: str, key: str) -> set[str]:
     """Return the plugins of the list ``key``, or none if the file is not a usable configuration."""
     try:
         return {str(item["plugin"]) for item in yaml.safe_load(Path(path).read_bytes())[key]}
-    except (OSError, LookupError, TypeError, yaml.YAMLError) as _:  # Python 3.13 and earlier need the parentheses
+    except OSError, LookupError, TypeError, yaml.YAMLError:
         return set()
 
 

@@ -33,6 +33,24 @@ uuid.uuid1()
 libvirt.open("test:///default")
 """
 
+JOB_VARIABLES: Final = "PYTHONHOME=/usr PYTHONPATH=."
+#: Writes the modules of a job that is meant for another Python, and a ``.tac`` file that extends a bundled namespace.
+JOB_FILES: Final = """\
+mkdir -p attr click cryptography google zope
+for module in {attr,click,cryptography,google,zope}/__init__ json sitecustomize usercustomize; do
+    echo "raise SystemExit('imported $module')" >$module.py
+done
+echo 'VALUE = 7' >zope/portion.py
+cat >job.tac <<'END'
+import google.protobuf
+from twisted.application.service import Application
+from twisted.internet import reactor
+application = Application("job")
+reactor.callWhenRunning(lambda: print("portion is", __import__("zope.portion").portion.VALUE))
+reactor.callWhenRunning(reactor.stop)
+END
+"""
+
 
 def recipe(platform: str) -> list[str]:
     """Return the code blocks of a watcher's set-up."""
@@ -126,13 +144,12 @@ class DebianTests(HostCase):
     def make_before(self, folder: Path) -> Path:
         """Build a copy of the package with a lower version, and a unit that does not copy the UUID.
 
-        Like 0.13.0, it is a virtual environment that also searches a directory of the host's Python.
+        Its Python also searches ``/srv``, so an upgrade can lose a plugin.
         """
         subprocess.run(["dpkg-deb", "--raw-extract", self.package, folder], check=True)
         control, unit = folder / "DEBIAN/control", folder / "lib/systemd/system/txvbcast@.service"
         control.write_text(re.sub("(?m)^Version: .*", "Version: 0.0.1", control.read_text()))
         unit.write_text(unit.read_text().replace("\nExecStart=", "\nExecStartPre=\nExecStart="))
-        (folder / "usr/lib/txvbcast/pyvenv.cfg").write_text("")
         (packages,) = folder.glob("usr/lib/txvbcast/lib/*/site-packages")
         (packages / "host.pth").write_text("/srv\n")
         subprocess.run(["dpkg-deb", "-Znone", "--build", folder], check=True, stdout=subprocess.DEVNULL)
@@ -145,6 +162,8 @@ class DebianTests(HostCase):
         self.check_upgrade()
         self.check_backup_timer()
         self.check_python()
+        self.check_callers_environment("/usr/lib/txvbcast/bin")
+        self.check_plugin_on_pythonpath()
         self.check_watcher()
         self.check_sandbox_and_logind()
         self.check_clone()
@@ -180,7 +199,7 @@ class DebianTests(HostCase):
         self.check_upgrade_that_would_lose_a_plugin()
         self.assertEqual(self.service("MainPID"), pid)
         self.install_plugin(wheel)
-        run("dpkg --configure txvbcast; test ! -e /usr/lib/txvbcast/pyvenv.cfg; rm /etc/txvbcast/draft.yaml")
+        run("dpkg --configure txvbcast; rm /etc/txvbcast/draft.yaml")
         self.assertNotEqual(self.service("MainPID"), pid)
         self.assert_serves()
         self.assertEqual(run("runuser -u txvbcast cat /run/txvbcast@node1/product_uuid"), "first-uuid\n")
@@ -209,14 +228,11 @@ class DebianTests(HostCase):
         self.assertIn("the last complete backup", run("vbcast doctor || true"))
 
     def check_upgrade_that_would_lose_a_plugin(self) -> None:
-        """It fails before it changes a file. If only the new Python can tell, it fails before the restart."""
+        """It fails before the restart."""
         run, lost = self.host.run, "plugins:\n  'markers', among the adapters of /etc/txvbcast/node1.yaml\nInstall"
         self.host.copy_in(self.package, "/tmp/a.deb")
         run("mkdir /usr/local/lib/txvbcast; cp -r /srv/twisted /usr/local/lib/txvbcast")  # without what it imports
         self.assertIn(lost, run("! dpkg --install /tmp/a.deb"))
-        self.assertEqual(self.package_state(), "0.0.1 installed")
-        suffix = run(f"{PYTHON} -c 'import importlib.machinery as m; print(m.EXTENSION_SUFFIXES[0])'").strip()
-        self.assertIn(lost, run(f"touch /usr/local/lib/txvbcast/compiled{suffix}; ! dpkg --install /tmp/a.deb"))
         self.assertRegex(self.package_state(), r"^[\d.]+-\d+ half-configured$")
 
     def check_python(self) -> None:
@@ -232,6 +248,30 @@ class DebianTests(HostCase):
         self.assertIn(f"libc6 (>= 2.{needed})", run("dpkg-query --show --showformat '${Depends}' txvbcast"))
         self.assertNotIn("code object from /", run(f"runuser -u txvbcast -- {PYTHON} -v /usr/bin/vbcast status"))
         run(f"{PYTHON} -O -c 'import json'")  # adds bytecode, which the removal must delete
+
+    def check_callers_environment(self, programs: str) -> None:
+        """The programs and their own children start with a job's variables, and pass those on unchanged."""
+        run = self.host.run
+        run(f"mkdir -p /srv/job; cd /srv/job; {JOB_FILES}")
+        caller = f"cd /srv/job; env {JOB_VARIABLES} {programs}"
+        printed = run(f"{caller}/vbcast kv lock job -- env").split()
+        self.assertEqual(sorted(each for each in printed if each.startswith(("PYTHON", "LC_"))), JOB_VARIABLES.split())
+        self.assertIn("portion is 7", run(f"{caller}/twistd --nodaemon --pidfile= --rundir=/ --python $PWD/job.tac"))
+        run(f"{caller}/vbcast conformance --timeout 100 --start-timeout 100 FRAME-5")
+
+    def check_plugin_on_pythonpath(self) -> None:
+        """The service finds a plugin there, beside libraries of another Python, and so does the upgrade's check."""
+        run, override = self.host.run, "/etc/systemd/system/txvbcast@node1.service.d/job.conf"
+        settings = "[Service]\\nEnvironment=PYTHONHOME=/usr PYTHONPATH=/srv/job:/srv/plugins"
+        run(f"mv /usr/local/lib/txvbcast /srv/plugins; install -D -m 644 <(printf '{settings}') {override}")
+        run("systemctl daemon-reload; systemctl restart txvbcast@node1")
+        self.assert_serves()
+        pid = self.service("MainPID")
+        run("/var/lib/dpkg/info/txvbcast.postinst configure 0.0.1")
+        self.assertNotEqual(self.service("MainPID"), pid)
+        run(f"mv /srv/plugins /usr/local/lib/txvbcast; rm {override}; systemctl daemon-reload")
+        run("systemctl restart txvbcast@node1")
+        self.assert_serves()
 
     def check_watcher(self) -> None:
         """The watcher is off, until the manual's commands start it. It runs on through the following steps."""
@@ -361,6 +401,7 @@ class DebianTests(HostCase):
         run("mkdir /var/lib/txvbcast/node1/lost+found")
         self.assertIn("Started the service txvbcast@node1", run(f"umask 077; {restore}"))
         self.assert_serves()
+        self.check_callers_environment("/opt/txvbcast/bin")
         self.assertEqual((self.service("User"), self.service("UnitFileState")), ("txvbcast", "enabled"))
         self.assertIn("/var/lib/txvbcast/node1", self.service("RequiresMountsFor"))
         run("systemctl start txvbcast-renew@node1.service; vbcast reset --yes")

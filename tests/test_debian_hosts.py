@@ -70,29 +70,19 @@ class LastReleaseTests(HostCase):
         self.boot()
         run = self.host.run
         self.install(old)
-        python, wheel = run("realpath /usr/lib/txvbcast/bin/python3").strip(), self.copy_plugin()
-        run(f"{python} -m pip install --no-deps --no-index --break-system-packages {wheel}")
+        self.install_plugin(self.copy_plugin())
         self.set_up_host()
+        run("systemctl enable --now txvbcast-backup.timer")
         self.check_host("old")
         files = "find /usr/lib/txvbcast ! -path '*/__pycache__*' | sort"
-        before, state, pids = run(files), self.package_state(), self.pids()
+        before, pids = run(files), self.pids()
 
-        self.host.copy_in(package(), "/tmp/a.deb")
-        refusal = run("! dpkg --install /tmp/a.deb")
-        self.assertIn("'counter', among the resource_managers of /etc/txvbcast/node1.yaml", refusal)
-        self.assertIn("'markers', among the adapters of /etc/txvbcast/node1.yaml", refusal)
-        self.assertEqual((run(files), self.package_state(), self.pids()), (before, state, pids))
-
-        self.install_plugin(wheel)
         self.install(package())
         self.assertFalse(pids & self.pids())
-        self.assertEqual(run(f"mv {python} {python}.away; dpkg --verify txvbcast"), "")
-        run(f"systemctl restart txvbcast@node1 {WATCHER}")
+        self.assertEqual(run("dpkg --verify txvbcast"), "")
         self.check_host("new")
-        run("systemctl enable --now txvbcast-backup.timer")
 
         pids = self.pids()
-        run(f"mv {python}.away {python}")
         self.install(old)
         self.assertFalse(pids & self.pids())
         self.assertEqual(run(files), before)
