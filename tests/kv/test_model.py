@@ -7,8 +7,8 @@ model applies the log to a dictionary. A run fails if:
 * progress passes an undelivered event, goes backwards, or stays unreported after the fault;
 * a response contradicts the log, no fault explains an error, or the cluster does not recover.
 
-The model does not check reads, renewals, expiry times or rejection reasons. The nodes have lowered limits, and the
-default seeds must reach gaps, back-pressure, split responses and resumption.
+The model checks only the reads that arrive with a native commit, and no renewals, expiry times or rejection reasons.
+The nodes have lowered limits, and the default seeds must reach gaps, back-pressure, split responses and resumption.
 """
 
 import gc
@@ -36,7 +36,7 @@ from txvbcast.kv.watches.subscription import Watch
 ROUNDS = 3
 LONG_RUN = f"{__name__}.ModelTests.test_many_seeds_match_the_model"
 #: The situations that a set of seeds must reach, so that the test cannot silently stop exercising them.
-SITUATIONS = {"snapshots installed", "master changes", "lease expiries"} | {
+SITUATIONS = {"snapshots installed", "master changes", "lease expiries", "native reads"} | {
     f"{port} {what}"
     for port in ("etcd", "http", "native")
     for what in ("commands", "events", "parts", "progress", "gaps", "pauses", "resumptions")

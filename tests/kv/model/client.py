@@ -56,7 +56,7 @@ class Client(ABC):
     def _open(self) -> Connection:
         return Connection(self.ports, self.node, self.port)
 
-    def _acknowledged(self, command: Any, since: int, **reported: int) -> None:
+    def _acknowledged(self, command: Any, since: int, **reported: object) -> None:
         self.counts[f"{self.port} commands"] += 1
         self.reference.check_acknowledged(command, since, **reported)
 

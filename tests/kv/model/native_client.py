@@ -9,7 +9,8 @@ from tests.kv.model.subscription import Subscription
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.bodies import CLIENTS
 from txvbcast.wire.codec import FrameDecoder, encode_frame
-from txvbcast.wire.kv_operations import TxnCommand, decode_outcome, encode_command
+from txvbcast.wire.key_names import range_of
+from txvbcast.wire.kv_operations import RangeOp, Txn, TxnCommand, decode_outcome, encode_command
 from txvbcast.wire.messages import Mode
 
 EXPECTED_FAILURES = (m.FailureKind.NO_QUORUM, m.FailureKind.OUTCOME_UNKNOWN, m.FailureKind.ABORTED)
@@ -17,6 +18,15 @@ EXPECTED_FAILURES = (m.FailureKind.NO_QUORUM, m.FailureKind.OUTCOME_UNKNOWN, m.F
 
 def state_of(key: m.KeyState) -> KeyState:
     return KeyState(key.key, key.revision, key.value, key.create_revision, key.writes, key.lease)
+
+
+def with_reads(transaction: TxnCommand) -> TxnCommand:
+    """Add reads to each branch: of the first key that it writes, before it does, and of all keys at the end."""
+    then, otherwise = (
+        (RangeOp(*range_of(branch[0].key)), *branch, RangeOp(b"", None))
+        for branch in map(transaction.chosen, (True, False))
+    )
+    return TxnCommand((Txn(transaction.steps[0].compares, len(then), len(otherwise)), *then, *otherwise))
 
 
 class NativeClient(Client):
@@ -41,9 +51,11 @@ class NativeClient(Client):
         self._connection.send(encode_frame(message))
 
     def submit(self, command: Any) -> None:
+        if isinstance(command, TxnCommand):
+            command = with_reads(command)
         number = next(self._numbers)
         self._commands[number] = command, len(self.reference.outcomes)
-        self._send(m.Submit(number, "kv", Mode.BROADCAST, 5000, number, 0, (encode_command(command),)))
+        self._send(m.Submit(number, "kv", Mode.BROADCAST, 5000, number, 0, (encode_command(command),), with_reads=(0,)))
 
     def _watch(self, subscription: Subscription) -> None:
         number, told = next(self._numbers), self._told.get(subscription, 0)
@@ -72,6 +84,9 @@ class NativeClient(Client):
         (command, since), result = self._commands.pop(message.batch), decode_outcome(message.results[0])
         if not result.failure:
             reported = {"succeeded": result.done.steps[0].succeeded} if isinstance(command, TxnCommand) else {}
+            if isinstance(message.reads, tuple) and isinstance(command, TxnCommand):
+                self.counts["native reads"] += 1
+                reported["reads"] = [[*map(state_of, span.keys)] for span in message.reads]
             self._acknowledged(command, since, seq=message.seq, revision=result.revision, **reported)
 
     def _on_changes(self, subscription: Subscription, changes: m.Changes) -> None:

@@ -48,12 +48,16 @@ class Event(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A command that took effect. ``succeeded`` is false if a transaction's comparison failed."""
+    """A command that took effect. ``succeeded`` is false if a transaction's comparison failed.
+
+    :ivar reads: the keys that each of its reads has found.
+    """
 
     parts: Sequence[Any]
     seq: int
     revision: int
     succeeded: bool
+    reads: list[list[KeyState]]
 
 
 def parts_of(command: Any) -> Sequence[Any]:
@@ -88,6 +92,7 @@ class Reference:
     leases: set[int] = attrs.field(factory=set)
     _keys: dict[bytes, KeyState] = attrs.field(factory=dict)
     _lease_updates: int = 0
+    _reads: list[list[KeyState]] = attrs.field(factory=list)  # of the latest command
 
     def apply(self, entry: Entry, is_skipped: bool) -> None:
         """Apply a committed log entry, unless it has been applied before."""
@@ -102,7 +107,7 @@ class Reference:
                 self._execute(decode_operation(payload), entry.epoch)
 
     def _execute(self, command: Any, epoch: int) -> None:
-        succeeded = True
+        succeeded, self._reads = True, []
         if isinstance(command, UpdateLeases):
             if (command.epoch, command.updates) == (epoch, self._lease_updates):
                 self._lease_updates += 1
@@ -120,11 +125,11 @@ class Reference:
             # The only comparison in use is "the key has been written more than N times".
             succeeded = all(self._keys.get(c.key, KeyState(c.key, 0)).writes > c.operand for c in choice.compares)
             branch = command.steps[1 : 1 + choice.then] if succeeded else command.steps[1 + choice.then :]
-            is_accepted = self._write([step for step in branch if not isinstance(step, RangeOp)])
+            is_accepted = self._write(branch)
         else:
             is_accepted = self._write(parts_of(command))
         if is_accepted:
-            self.outcomes.append(Outcome(parts_of(command), self.seq, self.revision, succeeded))
+            self.outcomes.append(Outcome(parts_of(command), self.seq, self.revision, succeeded, self._reads))
 
     def _revoke(self, lease: int) -> bool:
         if lease not in self.leases:
@@ -135,7 +140,7 @@ class Reference:
         )
 
     def _write(self, steps: Sequence[Any]) -> bool:
-        """Apply puts and deletes as one revision. Return False, and change nothing, if a lease does not exist."""
+        """Run operations as one revision. Return False, and change nothing, if a lease does not exist."""
         if any(isinstance(step, PutOp) and step.lease and step.lease not in self.leases for step in steps):
             return False
         revision = self.revision + 1
@@ -143,6 +148,10 @@ class Reference:
             if isinstance(step, PutOp):
                 old = self._keys.get(step.key, KeyState(step.key, 0, created=revision))
                 self._change(KeyState(step.key, revision, step.value, old.created, old.writes + 1, step.lease))
+            elif isinstance(step, RangeOp):
+                self._reads.append(
+                    [self._keys[key] for key in filter(KeyRange(step.key, step.end).has, sorted(self._keys))]
+                )
             else:
                 for key in filter(KeyRange(step.key, step.end).has, sorted(self._keys)):
                     self._change(KeyState(key, revision))
@@ -161,7 +170,7 @@ class Reference:
             return max([self.compacted, *dropped])
         return max([0, *dropped, *(event.seq + 1 for event in self.events if event.revision < self.compacted)])
 
-    def check_acknowledged(self, command: Any, since: int, **reported: int) -> None:
+    def check_acknowledged(self, command: Any, since: int, **reported: object) -> None:
         """Check that a command took effect after the first ``since`` outcomes, with the reported outcome fields."""
         parts = list(parts_of(command))
         found = [outcome for outcome in self.outcomes[since:] if list(outcome.parts) == parts]
