@@ -24,7 +24,7 @@ from txvbcast.net import quorum_probe
 from txvbcast.node.peer_links import PeerLinks
 from txvbcast.store import corrupt_files, database, quarantine, segments
 from txvbcast.store.sqlite import inspect
-from txvbcast.wire.messages import LEVEL
+from txvbcast.wire.messages import LEVEL_MIN
 
 
 def lose_database(data_dir: Path) -> None:
@@ -122,10 +122,10 @@ class RepairedTests(RepairCase):
         self.restart(3)
         await self.assert_repaired(3)
 
-    async def test_node_holds_the_feature_level_while_it_looks_for_a_master(self) -> None:
-        config = self.configs[2]
-        self.configs[2] = attrs.evolve(config, protocol=attrs.evolve(config.protocol, hold_level=LEVEL - 1))
+    async def test_node_with_a_leftover_hold_is_repaired_and_states_it_meanwhile(self) -> None:
         await self.start_with_data()
+        config = self.configs[2]
+        self.configs[2] = attrs.evolve(config, protocol=attrs.evolve(config.protocol, hold_level=LEVEL_MIN - 1))
         lose_database(await self.stop(3))
         stated = []
         peer_up = PeerLinks.peer_up
@@ -137,8 +137,7 @@ class RepairedTests(RepairCase):
         self.patch(PeerLinks, "peer_up", record)
         self.restart(3)
         await self.assert_repaired(3)
-        self.assertEqual(set(stated), {LEVEL - 1})
-        self.assertEqual({service.status()["level"] for service in self.services}, {LEVEL - 1})
+        self.assertEqual(set(stated), {LEVEL_MIN - 1})
 
     async def test_resource_manager_sees_nothing_of_a_corrupt_log(self) -> None:
         await self.start_with_data()

@@ -807,9 +807,20 @@ class LevelHoldTests(DoctorCase):
         self.change_status(level=level, members=members)
 
     async def test_hold_is_a_warning_that_names_its_members_and_the_withheld_features(self) -> None:
-        self.hold(17, 17, None, 17)
-        await self.expect(WARNING, "feature level", "17 on n1, n3 withholds", "user's certificates", "reload")
-        self.assertNotIn("0.13.0", (await self.findings())["feature level"].detail)
+        self.patch(hold_checks, "FEATURES", {LEVEL: ("the old",), LEVEL + 1: ("the new", "the newer")})
+        self.hold(LEVEL, LEVEL, None, LEVEL)
+        await self.expect(WARNING, "feature level", f"{LEVEL} on n1, n3 withholds the new; the newer", "reload")
+
+    async def test_hold_below_the_minimum_on_nodes_of_the_last_release_is_a_warning(self) -> None:
+        self.hold(LEVEL_MIN - 1, None, LEVEL_MIN - 1, None)
+        await self.expect(WARNING, "feature level", "on n2 withholds", "upgraded nodes need for writes", "reload")
+
+    async def test_wait_for_a_hold_is_a_problem_that_its_removal_ends(self) -> None:
+        self.hold(LEVEL_MIN - 1, None, LEVEL_MIN - 1, None)
+        self.change_status(level_wait="remove hold_level on node 2")
+        found = json.loads((await self.run_here("--json", "doctor"))[1])["findings"]
+        (advice,) = [each["advice"] for each in found if each["detail"] == "remove hold_level on node 2"]
+        self.assertIn("remove hold_level on every member", advice)
 
     async def test_hold_below_the_level_is_reported_as_ignored(self) -> None:
         self.hold(LEVEL, None, LEVEL - 1, None)
@@ -821,7 +832,8 @@ class LevelHoldTests(DoctorCase):
 
     def test_each_level_that_can_be_withheld_has_its_features_listed(self) -> None:
         self.assertEqual(list(hold_checks.FEATURES), list(range(LEVEL_MIN + 1, LEVEL + 1)))
-        self.assertEqual(len(hold_checks.FEATURES[LEVEL]), list(vars(levels).values()).count(LEVEL))
+        for level, features in hold_checks.FEATURES.items():
+            self.assertEqual(len(features), list(vars(levels).values()).count(level))
 
 
 class FeatureLevelTests(DoctorCase):

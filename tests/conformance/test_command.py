@@ -90,11 +90,11 @@ class StartupTests(unittest.SynchronousTestCase):
         self.assertEqual((done.returncode, done.stdout.count("FAILED")), (1, 1), done.stdout)
         self.assertIn("cannot run /no/such/program: No such file or directory", done.stdout)
 
-    def test_program_below_level_16_gives_one_failure(self) -> None:
-        old = WrongNode("states_level_15", "", "txvbcast.wire.messages", f"\nLEVEL = {LEVEL}\n", "\nLEVEL = 15\n")
+    def test_program_below_level_18_gives_one_failure(self) -> None:
+        old = WrongNode("states_level_17", "", "txvbcast.wire.messages", f"\nLEVEL = {LEVEL}\n", "\nLEVEL = 17\n")
         done = vbcast("--command", shlex.join(old.command))
         self.assertEqual((done.returncode, done.stdout.count("FAILED")), (1, 1), done.stdout)
-        self.assertIn("the node states feature level 15, but every profile needs 16", done.stdout)
+        self.assertIn("the node states feature level 17, but every profile needs 18", done.stdout)
 
     def test_output_of_a_program_that_exits_is_limited_and_stays_text_in_every_format(self) -> None:
         command = shell(r"head -c 200000 /dev/zero | tr '\0' x; printf '\033[2J\0\377</failure>]]>' >&2; exit 3")

@@ -21,35 +21,14 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER: set[str] = {"REPL-24", "VOTE-21", "ELECT-19", "ELECT-20", "ELECT-21", "INPUT-11"}
+STRICTER: set[str] = set()
 #: The cases of new requirements that the last release fails.
-FAILED_BY_LAST_RELEASE: set[str] = set()
-#: The cases that need a higher feature level than that of the last release.
-SKIPPED_BY_LAST_RELEASE: set[str] = {
-    "test_numbered_id_has_a_fingerprint_only_if_its_caller_chose_it",
-    "test_vote_confirms_the_accepted_transactions_that_need_an_instance",
-    "test_adoption_drops_entries_whose_seqs_the_new_log_skips",
-    "test_adoption_replaces_an_uncommitted_gap_by_another_gap_or_by_entries",
-    "test_automatic_recovery_at_a_lower_level_neither_waits_nor_leaves_a_gap",
-    "test_bootstrap_from_a_restored_log_adds_a_gap_to_that_of_the_restore",
-    "test_bootstrap_from_a_restored_log_waits_until_all_members_support_gaps",
-    "test_bootstrap_in_which_half_of_the_disks_have_changed_is_no_recovery",
-    "test_bootstrap_with_mostly_changed_disks_leaves_a_gap_up_to_the_clock",
-    "test_entry_after_a_gap_is_applied_only_once_it_is_committed",
-    "test_entry_at_a_skipped_seq_conflicts_only_if_it_is_committed",
-    "test_entry_whose_gap_does_not_begin_at_the_end_of_the_log_is_not_appended",
-    "test_fetch_is_served_with_the_entries_that_occupy_its_seqs",
-    "test_first_acknowledgement_of_a_recovery_covers_the_entry_after_the_gap",
-    "test_hash_chain_can_start_at_the_entry_after_a_gap",
-    "test_log_and_its_hash_chain_continue_after_several_gaps_and_a_restart",
-    "test_log_that_skips_a_committed_seq_is_not_adopted",
-    "test_master_orders_at_the_seq_after_a_gap_and_describes_the_gap_in_its_runs",
-    "test_misplaced_gap_closes_the_link",
-    "test_missed_recoveries_are_fetched_during_and_after_the_adoption",
-    "test_recovery_skips_a_fixed_number_of_seqs_if_the_clock_is_behind_the_log",
-    "test_snapshot_that_covers_a_gap_is_served_and_installed",
-    "test_stream_continues_across_gaps",
+FAILED_BY_LAST_RELEASE: set[str] = {
+    "test_node_with_an_empty_log_rejects_a_peer_below_level_18",
+    "test_old_log_rises_only_to_a_members_hold_and_takes_no_transaction_there",
 }
+#: The cases that need a higher feature level than that of the last release.
+SKIPPED_BY_LAST_RELEASE: set[str] = set()
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 

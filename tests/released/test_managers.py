@@ -5,7 +5,6 @@ from tests.patience import WAIT_S
 from tests.released.trees import RELEASED_LEVEL
 from tests.released.upgrade_case import BACKUP, EXTERNAL, NODES, WAIT, UpgradeCase
 from tests.tiers import extended
-from txvbcast.wire.levels import PLAIN_CHECK_LEVEL
 from txvbcast.wire.messages import LEVEL
 
 
@@ -22,21 +21,20 @@ class ManagerUpgradeTests(UpgradeCase):
                 host.run(WAIT)
                 self.wait_for_writes()
                 if k != NODES[-1]:
-                    self.check_data(k, RELEASED_LEVEL)
+                    self.check_data(k)
             self.wait_until("the level has risen", lambda: all(self.status(k)["level"] == LEVEL for k in NODES))
             self.wait_for_writes()  # the instances still run the last release
             for k, host in self.hosts.items():
                 host.stop("instances")
                 self.start_instances(k)
                 self.wait_for_writes()
-            self.check_data(1, LEVEL)
+            self.check_data(1)
             self.assertNotIn("Warning", self.hosts[1].run(BACKUP).stderr)
 
     def status(self, k):
         return self.apis[k].get("/v1/status", wait_s=WAIT_S).to_json()
 
-    def check_data(self, k, level):
-        """Check that all nodes agree, on every manager that they can compare at this feature level."""
+    def check_data(self, k):
+        """Check that all nodes agree, on every manager that they run."""
         report = self.apis[k].send("POST", "/v1/corruption-check", wait_s=WAIT_S).to_json()
-        left_out = {*EXTERNAL, *(["notes"] if level < PLAIN_CHECK_LEVEL else [])}
-        self.assertEqual((report["result"], set(report["not_compared"])), ("ok", left_out))
+        self.assertEqual((report["result"], set(report["not_compared"])), ("ok", set(EXTERNAL)))

@@ -20,7 +20,7 @@ JOINED, RESTORED = 4, 5
 class RollbackTests(UpgradeCase):
     spare_nodes = 2
     writes_per_s = 8  # four databases on one machine must be able to catch up
-    # Only this version's snapshots name a manager without transactions, and only its backups have this etcd setting.
+    # Snapshots also name a manager without transactions, and backups have this etcd setting.
     settings = SETTINGS.replace("40KiB", "20KiB") + "  - {name: unused, plugin: journal}\netcd: {drain_timeout: 3s}\n"
 
     def test_four_nodes_and_their_backup_return_to_the_last_release_without_a_lost_write(self):

@@ -18,10 +18,10 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.patience import WAIT_S
 
-#: The commit of 0.13.0. The repository has no tags. A shallow clone lacks the commit, and skips its tests.
-LAST_RELEASE = "f2b962f4"
+#: The commit of 0.14.0. The repository has no tags. A shallow clone lacks the commit, and skips its tests.
+LAST_RELEASE = "87fe9d59c"
 #: The feature level of the last release.
-RELEASED_LEVEL = 17
+RELEASED_LEVEL = 18
 
 #: The packages of an earlier version that neither its nodes nor its commands import. They are a quarter of its code.
 _UNUSED = re.compile(r"/tree/txvbcast/(sim|bench|conformance|testing)/")

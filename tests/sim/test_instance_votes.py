@@ -5,6 +5,7 @@ from math import inf
 
 import attrs
 from msgspec import UNSET
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
@@ -18,7 +19,7 @@ from txvbcast.core.transactions import coordinator, routing, submission_queues
 from txvbcast.core.transactions.instance_votes import DEADLINE_SPREAD_S, PROBE_INTERVAL_S
 from txvbcast.errors import Aborted, Committed, Overloaded, Vetoed
 from txvbcast.sim.base.violations import Violation
-from txvbcast.wire.messages import LEVEL, Instances, Mode
+from txvbcast.wire.messages import Instances, Mode
 
 TIMEOUT_S = 3.0
 #: A transaction that waits for nothing commits within this time.
@@ -190,8 +191,8 @@ class NoInstanceTests(InstanceCase):
         self.start(lambda: external(default_mode="broadcast"))
         self.assert_prompt(self.begin())
 
-    def test_transaction_commits_unchecked_and_unmarked_below_the_level(self):
-        self.patch(coordinator, "INSTANCE_VOTE_LEVEL", LEVEL + 1)
+    def test_unmarked_transaction_of_a_held_peer_of_the_last_release_commits_unchecked(self):
+        self.patch(coordinator, "for_one_flight", lambda labels: tuple(replace(it, instances=UNSET) for it in labels))
         self.start()
         self.assert_prompt(call := self.begin(b"no"))
         (label,) = self.world.applied[call.answer.seq - 1].flight.labels

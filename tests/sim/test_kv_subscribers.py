@@ -2,11 +2,14 @@
 
 from twisted.trial import unittest
 
+from tests.simulation.checks import levels
 from tests.simulation.checks.kv_store import KvCheck
 from tests.simulation.faults.level_holds import set_hold
 from tests.simulation.workloads.kv_subscribers import Subscriber
 from tests.simulation.world import World
 from txvbcast.config import KvConfig
+from txvbcast.core.base import journal
+from txvbcast.core.transactions import routing
 from txvbcast.kv import history
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watches.cursor import REVISION, Batch
@@ -71,6 +74,11 @@ class HeldLevelTests(TrimmedHistoryCase):
     """The cluster starts at a feature level that does not record which keys a revision has rewritten."""
 
     hold_level = REWRITES_LEVEL - 1
+
+    def setUp(self):
+        for module in journal, routing, levels:  # to write the entries that an earlier release would have left
+            self.patch(module, "LEVEL_MIN", self.hold_level)
+        super().setUp()
 
     def raise_level(self):
         set_hold(self.world, 1, None)

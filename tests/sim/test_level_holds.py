@@ -1,4 +1,7 @@
-"""A member's ``hold_level`` keeps the cluster's feature level from rising, and never keeps a node out."""
+"""A member's ``hold_level`` keeps the cluster's feature level from rising, and never keeps a node out.
+
+A simulated node starts with any hold, as one of 0.14.0 does. ``tests.store.test_held_log`` covers the refusal.
+"""
 
 from collections.abc import Mapping
 
@@ -6,14 +9,18 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.sim.mutants import QUIET
+from tests.simulation.checks import levels
 from tests.simulation.faults.level_holds import set_hold
 from tests.simulation.machines.stored_logs import MIXED_LEVEL
 from tests.simulation.options import Options
 from tests.simulation.swarm import Swarm
 from tests.simulation.world import World
-from txvbcast.core.disks import bootstrap, level_rules, member_entries
+from txvbcast.core.base import journal, level_rules
+from txvbcast.core.base.level_rules import HOLD_MIN
+from txvbcast.core.disks import bootstrap, member_entries
 from txvbcast.core.master import reconfiguration
 from txvbcast.core.status import status
+from txvbcast.core.transactions import routing
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.observer import SimObserver
 from txvbcast.store.memory import Disk
@@ -32,6 +39,8 @@ class Holds(SimObserver):
 
 
 class HoldCase(SynchronousTestCase):
+    level_min = LEVEL_MIN
+
     def start(self, holds, nodes=3, upgraded=HELD, witnesses=()):
         self.world = World(
             1, nodes, observers=[Holds(holds)], upgraded=upgraded, witnesses=frozenset(witnesses), strict=True
@@ -51,14 +60,15 @@ class HoldCase(SynchronousTestCase):
         self.assertNotIsInstance(self.result(changed), Exception)
 
     def assert_level(self, level):
-        """Require that all running nodes take part and commit, and that their logs are then at ``level``."""
+        """Require that all running nodes take part, that their logs are at ``level``, and that it decides on writes."""
         world = self.world
         world.run(2.0)
         self.until(lambda: world.master() and all(node.driver.replica.own.is_normal for node in world.alive))
-        outcome = world.submit(world.master(), b"%d" % len(world.outcomes), Mode.TWO_PHASE, 10.0)
-        world.run(0.5)
-        self.assertEqual(outcome.kind, "committed")
+        outcome = world.submit(world.master(), b"%d" % len(world.outcomes), Mode.TWO_PHASE, 1.0)
+        world.run(1.5)
+        self.assertEqual(outcome.kind, "committed" if level >= self.level_min else "NoQuorum")
         self.assertEqual({node.driver.view.table.level for node in world.alive}, {level})
+        return outcome
 
     def wipe(self, node_id):
         self.world.crash(node_id)
@@ -145,7 +155,7 @@ class HoldTests(HoldCase):
 
     def test_older_log_and_new_cluster_rise_up_to_the_hold(self):
         for upgraded in 0, 7, 15:
-            for hold in LEVEL_MIN, HELD:
+            for hold in HOLD_MIN, HELD:
                 self.start({2: hold}, upgraded=upgraded)
                 self.assert_level(hold)
 
@@ -158,9 +168,50 @@ class HoldTests(HoldCase):
             )
 
 
+class WritableHoldTests(HoldTests):
+    """The same for a hold that permits writes, as one at ``LEVEL_MIN`` does once there is a higher level."""
+
+    level_min = HOLD_MIN
+
+    def setUp(self):
+        for module in journal, routing, member_entries, levels:
+            self.patch(module, "LEVEL_MIN", self.level_min)
+
+
+class WaitTests(HoldCase):
+    def assert_reason(self, ending):
+        answer = str(self.assert_level(HELD).answer)
+        for reason in answer, *(node.driver.view.level_wait for node in self.world.alive):
+            self.assertEndsWith(reason, f"rises from feature level {HELD} to {LEVEL_MIN}{ending}")
+
+    def test_wait_names_the_holders_and_the_missing_members(self):
+        world = self.start({1: HELD, 2: HELD - 1, 3: LEVEL_MIN, 4: HELD}, nodes=5)
+        remedy = "; remove hold_level on node 1{}, and run 'vbcast reload' there"
+        self.assert_reason(remedy.format(" and node 4"))
+        world.crash(4)
+        missing = ", which needs every member: upgrade and start, or remove, node 4"
+        self.assert_reason(missing + remedy.format(""))
+        set_hold(world, 1, None)
+        self.assert_reason(missing)
+
+    def test_waiting_write_commits_when_the_hold_is_removed(self):
+        world = self.start({3: HELD})
+        self.assert_level(HELD)
+        outcome = world.submit(2, b"waiting", Mode.TWO_PHASE, 20.0)
+        world.run(3.0)
+        self.assertEqual(outcome.kind, "waiting")
+        set_hold(world, 3, None)
+        self.assert_level(LEVEL)
+        self.assertEqual(outcome.kind, "committed")
+
+    def test_hold_at_the_minimum_level_permits_writes(self):
+        self.start({2: LEVEL_MIN})
+        self.assert_level(LEVEL_MIN)
+
+
 class IgnoredHoldTests(HoldCase):
     def test_hold_below_the_level_or_the_minimum_has_no_effect(self):
-        for upgraded, hold in (HELD, HELD - 1), (0, 1), (7, 7), (15, LEVEL_MIN - 1), (HELD, LEVEL + 1):
+        for upgraded, hold in (HELD, HELD - 1), (0, 1), (7, 7), (15, HOLD_MIN - 1), (HELD, LEVEL + 1):
             self.start({1: hold, 2: hold}, upgraded=upgraded)
             self.assert_level(LEVEL)
 
@@ -241,6 +292,16 @@ class RemovedRuleTests(HoldCase):
         self.patch(bootstrap, "permitted_level", lambda level, identities: LEVEL)
         self.assert_found(
             "holds", BootstrapTests.test_automatic_bootstrap_keeps_a_held_level_and_only_raises_the_revision
+        )
+
+    def test_master_that_ignores_holds_below_the_minimum_level_is_a_violation(self):
+        self.patch(level_rules, "HOLD_MIN", LEVEL_MIN)
+        self.assert_found("holds", HoldTests.test_every_node_reports_the_hold)
+
+    def test_bootstrap_that_reaches_the_minimum_level_without_a_holder_is_a_violation(self):
+        self.patch(bootstrap, "HOLD_MIN", LEVEL_MIN)
+        self.assert_found(
+            "holds", BootstrapTests.test_automatic_bootstrap_keeps_the_level_for_a_member_that_has_not_joined
         )
 
     def test_bootstrap_that_obeys_a_lower_hold_is_a_violation(self):

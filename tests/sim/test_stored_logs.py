@@ -32,7 +32,7 @@ RELEASED_LOGS = {
     15: "3650d0301d2571f9",
 }
 #: Stored levels with the size and the witnesses of their cluster. The last member starts late.
-CLUSTERS = ((7, 3, ()), (15, 3, ()), (10, 5, ()), (15, 5, (4,)), (12, 3, (2,)), (13, 3, (3,)))
+CLUSTERS = ((7, 3, ()), (15, 3, ()), (10, 5, ()), (15, 5, (4,)), (12, 3, (2,)), (13, 3, (3,)), (MIXED_LEVEL, 3, ()))
 LONG_S = 60.0
 
 
@@ -282,14 +282,14 @@ class LostMemberTests(StoredLogCase):
         world.run(2.0)
 
     def test_bootstrap_without_a_lost_member_raises_the_level(self):
-        for level in 1, 7, 15:
+        for level in 1, 7, 15, MIXED_LEVEL:
             self.recover(level)
             outcomes = self.submit_everywhere(LONG_S)
             self.world.run(2.0)
             self.assertEqual(({outcome.kind for outcome in outcomes}, self.levels()), ({"committed"}, {LEVEL}))
 
     def test_lost_member_that_keeps_its_level_is_a_violation(self):
-        self.patch(bootstrap, "LEVEL_MIN", 1)
+        self.patch(bootstrap, "HOLD_MIN", 1)
         self.patch(bootstrap, "_at_gap_level", lambda entry: entry)
         self.assertRaisesRegex(Violation, "invariant 64: the log is at feature level 7 after", self.recover, 7)
         self.flushLoggedErrors(Violation)

@@ -9,6 +9,7 @@ from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.sim.test_snapshots import small
 from tests.simulation import campaign
 from tests.simulation.checks.reverts import IntactDisks
+from tests.simulation.faults.level_holds import set_hold
 from tests.simulation.faults.reverts import Generations
 from tests.simulation.options import Options
 from tests.simulation.world import World
@@ -77,6 +78,8 @@ class EvidenceTests(ImageCase):
         self.announce(3)
         self.assertFalse(world.nodes[3].driver.view.table[3].traits)
         self.assertTrue(self.is_untrusted_after_restart(3))
+        for node_id in world.nodes:
+            set_hold(world, node_id, None)
         self.assert_recovers()
 
     def test_disk_is_trusted_again_once_the_absence_has_ended(self):

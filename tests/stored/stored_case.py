@@ -9,6 +9,7 @@ import socket
 import tarfile
 import time
 from collections.abc import Callable, Iterable, Mapping
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 from unittest import mock
@@ -101,6 +102,12 @@ FIXTURES: Final = tuple(
 def fixture_of(level: int) -> Fixture:
     """Return a fixture that was written at a feature level."""
     return next(fixture for fixture in FIXTURES if fixture.level == level)
+
+
+def files_in(directory: Path, *more: Path) -> dict[Path, tuple[int, int, str]]:
+    """Return the mode, the modification time and the digest of each file in a directory, and of ``more``."""
+    files = (path for path in (*directory.rglob("*"), *more) if path.is_file())
+    return {it: (it.stat().st_mode, it.stat().st_mtime_ns, sha256(it.read_bytes()).hexdigest()) for it in files}
 
 
 def rewrite_fingerprints(data_dir: Path) -> None:

@@ -138,6 +138,11 @@ class Level7Tests(_WaitTests, _RemovalTests, MissingMemberCase):
     fixture = fixture_of(7)
 
 
-@extended
+@thorough
 class Level15Tests(_WaitTests, _RemovalTests, MissingMemberCase):
     fixture = fixture_of(15)
+
+
+@extended
+class Level17Tests(_WaitTests, _RemovalTests, MissingMemberCase):
+    fixture = fixture_of(17)

@@ -1,4 +1,4 @@
-"""This version opens the data of the clusters that releases have recovered, and 0.13.0 takes its own back."""
+"""This version opens the data of the clusters that releases have recovered."""
 
 import json
 import shutil
@@ -7,9 +7,8 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-from tests import ROOT
 from tests.cli.invocation import vbcast
-from tests.released.trees import RELEASED_LEVEL, unpack_earlier
+from tests.released.trees import unpack_earlier
 from tests.stored.contents import NODES, create_seats, install_plugin, read_seats
 from tests.stored.recovered_contents import (
     EXTERNAL,
@@ -43,12 +42,12 @@ class RecoveredCase(StoredCase):
         install_book(self.cluster.directory)
         super().start(*node_ids)
 
-    def write_and_compare(self, words: Iterable[str], word: str, code: Path = ROOT) -> list[str]:
+    def write_and_compare(self, words: Iterable[str], word: str) -> list[str]:
         """Commit ``word``, check that every manager and instance has it after ``words``, and return them all."""
         expected = sorted([*words, word])
         write_all(self.ports, word)
         for name in EXTERNAL:
-            self.assertEqual(run_instance(self.ports, name, word, code=code), "")
+            self.assertEqual(run_instance(self.ports, name, word), "")
             self.assertEqual(sorted(read_book(self.cluster.directory / f"{name}.json")), expected)
         for node_id in NODES:
             self.assertEqual(read_all(self.ports, node_id), dict.fromkeys(("kv", "seats", "book"), expected))
@@ -158,39 +157,27 @@ class GapTests(RecoveredCase):
 
 
 @extended
-class RollbackTests(RecoveredCase):
-    """Node 3 keeps running 0.13.0, and so holds the feature level."""
+class HeldTests(RecoveredCase):
+    """Node 1 runs the last release with a hold at the fixture's level, and takes the writes."""
 
-    def setUp(self) -> None:
-        super().setUp()
+    def test_upgraded_nodes_keep_the_level_in_a_bootstrap_apply_the_writes_and_roll_back(self) -> None:
         install_plugin(released := Path(self.mktemp()).absolute())
         install_book(released)
         unpack_earlier(released)
-        self.released = released
-
-    def start_and_roll_back(self) -> None:
-        self.cluster[3].program = self.released
-        self.start(*NODES)
-        self.wait_risen(NODES, RELEASED_LEVEL)
-        words = self.write_and_compare(self.fixture.cluster["book"], "upgraded")
-        for node_id in 1, 2:
-            self.cluster[node_id].stop()
-            self.cluster[node_id].program = self.released
-            self.start(node_id)
-            self.wait_risen(NODES, RELEASED_LEVEL)
-        self.write_and_compare(words, "rolled-back", self.released)
-        vbcast("--node", self.cluster[1].api.address, "check-corruption")
-
-    def test_managers_of_a_new_directory_and_a_first_instance_are_accepted(self) -> None:
-        self.unpack_original()
-        directory = self.cluster.directory
-        shutil.rmtree(self.cluster[2].data_dir)
-        for path in (*directory.glob("seats2.db*"), directory / "book2.json"):
-            path.unlink()
-        create_seats(directory, 2)
-        self.start_and_roll_back()
-
-    def test_managers_and_instances_that_have_passed_a_bootstrap_of_this_version_are_accepted(self) -> None:
         self.unpack_copy()
-        self.start_and_roll_back()
+        holder = self.cluster[1]
+        holder.program = released
+        holder.config.write_text(f"{holder.config.read_text()}\nhold_level: {self.fixture.level}\n")
+        self.start(*NODES)
+        self.wait_risen((1,), self.fixture.level)
+        self.wait("all serve", lambda: all((self.cluster[k].status() or {}).get("state") == "normal" for k in NODES))
+        self.assertIn("remove hold_level on node 1", self.cluster[2].status()["level_wait"])
         self.assertTrue(any(entry.founding for entry in self.new_members_entries()))
+        words = self.write_and_compare(self.fixture.cluster["book"], "upgraded")
+        for node_id in 2, 3:
+            self.cluster[node_id].stop()
+            self.cluster[node_id].program = released
+            self.start(node_id)
+            self.wait_risen((node_id,), self.fixture.level)
+        self.write_and_compare(words, "rolled-back")
+        vbcast("--node", holder.api.address, "check-corruption")

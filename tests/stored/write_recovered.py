@@ -11,6 +11,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.levels import INSTANCE_VOTE_LEVEL
 from tests.stored.contents import NODES, Ports, create_seats, install_plugin
 from tests.stored.recovered_contents import (
     EXTERNAL,
@@ -23,7 +24,6 @@ from tests.stored.recovered_contents import (
     write_all,
 )
 from tests.stored.write import FIRST_BASE_PORT, ReleasedCluster, describe, main, pack, wait_until
-from txvbcast.wire.levels import INSTANCE_VOTE_LEVEL
 
 
 class RecoveredCluster(ReleasedCluster):

@@ -2,29 +2,20 @@
 
 import time
 from typing import Final
-from unittest import SkipTest
 
 from msgspec.structs import replace
 
 from txvbcast.conformance.cluster import Cluster
 from txvbcast.conformance.log import next_epoch
 from txvbcast.conformance.member import Member
-from txvbcast.wire.levels import GAP_LEVEL
 from txvbcast.wire.messages import Entry, Gap, Grant, MembersEntry
 
 #: The default size of a gap. It exceeds 32 bits, and a node that iterates over it times out.
 GAP_SEQS: Final = 10**12
 
 
-def require_gaps(cluster: Cluster) -> None:
-    """Skip the case if the node, which must have had a link, states a feature level without gaps."""
-    if cluster.level < GAP_LEVEL:
-        raise SkipTest("the node's feature level has no gaps")
-
-
 def recovery_entry(cluster: Cluster, member: Member, size: int = GAP_SEQS) -> MembersEntry:
     """Return a bootstrap entry that skips ``size`` seqs after the log of ``member``."""
-    require_gaps(cluster)
     gap = Gap(member.log.last + 1, member.log.last + size)
     return replace(cluster.founding_entry(), min_revision=time.time_ns() // 1000, gap=gap)
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
 from txvbcast.conformance.cluster import Cluster
-from txvbcast.conformance.gap_steps import begin_recovery, recover, require_gaps
+from txvbcast.conformance.gap_steps import begin_recovery, recover
 from txvbcast.conformance.inbox import QUIET_S, AtLeast
 from txvbcast.conformance.log import master_of, next_epoch
 from txvbcast.conformance.steps import (
@@ -320,15 +320,14 @@ class BootstrapTests(ConformanceCase):
 
 
 class RecoveryTests(ConformanceCase):
-    def _start_candidate(self, size: int = 3, level: int = GAP_LEVEL) -> Cluster:
-        """Bootstrap with the node as member 1, and with the last member at ``level``. Nobody responds to its probes."""
+    def _start_candidate(self, size: int = 3, hold_level: int | None = None) -> Cluster:
+        """Bootstrap with the node as member 1, and a hold on the last one. Nobody responds to its probes."""
         cluster = self.start_node(size=size, node_id=1, config=SHORT_TIMEOUT)
         switch_off(cluster, "elections")
-        cluster[size].level = level
+        cluster[size].hold_level = hold_level
         for member in cluster.members.values():
             member.disk_id = f"new-first-of-{member.id}"
         cluster.connect()
-        require_gaps(cluster)
         cluster.bootstrap()
         return cluster
 
@@ -348,14 +347,13 @@ class RecoveryTests(ConformanceCase):
         return founding
 
     def _restore(self, level: int, gap: Gap | None = None) -> Cluster:
-        """Give all members, which link at ``level``, a restored log of that level. The node has to fetch it."""
+        """Give all members, which hold ``level``, a restored log of that level. The node has to fetch it."""
         cluster = self.start_node(node_id=1, config=SHORT_TIMEOUT)
         switch_off(cluster, "elections", "heartbeats", "starts", "commits", "standings")
         rows = tuple(MemberRow(node_id, "new-restored", True, Standing.NORMAL, 0, 0, level) for node_id in (1, 2, 3))
         for member in cluster.members.values():
-            member.level = level
+            member.hold_level = level
         cluster.connect()
-        require_gaps(cluster)
         source = cluster[2]
         epoch = source.log.append(MembersEntry((), level=level), next_epoch(0, source.id)).epoch
         epoch = source.log.append(MembersEntry(rows, level=level, gap=gap or UNSET), next_epoch(epoch, source.id)).epoch
@@ -412,9 +410,9 @@ class RecoveryTests(ConformanceCase):
 
         self.assertEqual((founding.gap, founding.min_revision), (UNSET, UNSET))
 
-    @checks("ELECT-20", "ELECT-21")
-    def test_automatic_recovery_at_a_lower_level_neither_waits_nor_leaves_a_gap(self) -> None:
-        founding = self._bootstrap_with_copies(self._start_candidate(level=GAP_LEVEL - 1), 2, 3)
+    @checks("ELECT-20", "ELECT-19")
+    def test_automatic_recovery_keeps_a_held_level_and_leaves_no_gap(self) -> None:
+        founding = self._bootstrap_with_copies(self._start_candidate(hold_level=GAP_LEVEL - 1), 2, 3)
 
         self.assertEqual((founding.gap, bool(founding.min_revision)), (UNSET, True))
         self.assertEqual(min(row.level for row in founding.rows), GAP_LEVEL - 1)
@@ -429,15 +427,7 @@ class RecoveryTests(ConformanceCase):
         expect_log(cluster[2], restored)
 
     @checks("ELECT-21", "ELECT-20")
-    def test_bootstrap_from_a_restored_log_waits_until_all_members_support_gaps(self) -> None:
+    def test_bootstrap_from_a_restored_log_reaches_the_level_of_gaps_despite_holds(self) -> None:
         since_s, cluster = time.time(), self._restore(GAP_LEVEL - 1)
-        upgraded, old = cluster.members.values()
-        upgraded.level = GAP_LEVEL
-        upgraded.restart()
 
-        upgraded.auto.elections = old.auto.elections = True
-        upgraded.expect_none(Start, quiet_s=2 * SHORT_TIMEOUT_S)
-
-        old.level = GAP_LEVEL
-        old.restart()
         self._expect_gap_by_clock(self._elect(cluster), 2, since_s)

@@ -73,7 +73,7 @@ class DiallingTests(ConformanceCase):
         self.assertEqual(sorted(summary.points), list(master.log.chain_points()))
 
     @checks("LINK-21")
-    def test_node_with_an_empty_log_rejects_a_peer_below_level_16(self) -> None:
+    def test_node_with_an_empty_log_rejects_a_peer_below_level_18(self) -> None:
         member = self.start_node()[1]
 
         expect_rejected(member.handshake(level=m.LEVEL_MIN - 1))

@@ -8,7 +8,6 @@ from txvbcast.conformance.steps import begin_absence, relink, switch_off
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.levels import INSTANCE_VOTE_LEVEL
 from txvbcast.wire.messages import (
     AskAttempts,
     AskFlight,
@@ -92,8 +91,6 @@ class ParticipantTests(ConformanceCase):
     @checks("VOTE-21")
     def test_vote_confirms_the_accepted_transactions_that_need_an_instance(self) -> None:
         cluster = self.start_follower()
-        if cluster.level < INSTANCE_VOTE_LEVEL:
-            self.skipTest(f"the node's feature level is below {INSTANCE_VOTE_LEVEL}")
         master, marked = cluster.master, Label(1, "kv", default_vote=True, instances=Instances.HOME)
 
         payloads = (put_payload(key, b"value") for key in ("unmarked", "accepted", "rejected"))

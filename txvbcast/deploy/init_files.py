@@ -48,7 +48,7 @@ CERTS: Final = "certs"
 PERMIT_TEXT: Final = (
     "This file allows the node to start a new, empty cluster. The node deletes it once it has joined one.\n"
 )
-#: This is the default, but the key also protects a node that is rolled back to 0.13.0.
+#: This is the default, which the key and its comment make known.
 _PERMIT_KEY: Final = """\
   # Without data, this node starts a new cluster only if this file exists. It is deleted after the first start.
   bootstrap_permit: {path}

@@ -172,13 +172,14 @@ def corruption_errors(path: Path) -> Iterator[None]:
             raise CorruptStore(f"{path}: its header or schema is corrupt: {error}", remedy=REPAIR_HINT) from error
 
 
-def connect(path: Path, mode: str) -> apsw.Connection:
+def connect(path: Path, mode: str, immutable: bool = False) -> apsw.Connection:
     """Open a connection without implicit transactions.
 
     :param mode: ``ro``, ``rw``, or ``rwc`` to create the database if it does not exist.
+    :param immutable: read only the main file, without locks. No WAL may exist, and nobody may write meanwhile.
     """
     flags = apsw.SQLITE_OPEN_URI | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
-    connection = apsw.Connection(f"{path.absolute().as_uri()}?mode={mode}", flags)
+    connection = apsw.Connection(f"{path.absolute().as_uri()}?mode={mode}&immutable={immutable:d}", flags)
     connection.set_busy_timeout(round(BUSY_TIMEOUT_S * 1000))
     return connection
 

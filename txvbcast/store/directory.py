@@ -149,9 +149,10 @@ class DirectoryLock:
         self._descriptor = descriptor
 
     @classmethod
-    def take(cls, directory: Path) -> DirectoryLock:
+    def take(cls, directory: Path, records_holder: bool = True) -> DirectoryLock:
         """Acquire the lock on ``directory``.
 
+        :param records_holder: whether to write this process's ID into the lock file.
         :raises StoreError: the lock is already held, or the lock file cannot be written.
         """
         path = directory / LOCK_NAME
@@ -160,8 +161,9 @@ class DirectoryLock:
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 undo.callback(os.close, descriptor)
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                os.ftruncate(descriptor, 0)
-                os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+                if records_holder:
+                    os.ftruncate(descriptor, 0)
+                    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
             except BlockingIOError as error:
                 holder = os.pread(descriptor, _PID_BYTES_MAX, 0).decode("ascii", "replace").strip()
                 raise StoreError(

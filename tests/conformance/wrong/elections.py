@@ -57,10 +57,10 @@ WRONG = (
     ),
     WrongNode(
         name="leaves_a_gap_below_its_level",
-        case="test_automatic_recovery_at_a_lower_level_neither_waits_nor_leaves_a_gap",
+        case="test_automatic_recovery_keeps_a_held_level_and_leaves_no_gap",
         module="txvbcast.core.disks.bootstrap",
         old="if all(row.level >= GAP_LEVEL",
-        new="if all(row.level >= LEVEL_MIN",
+        new="if all(row.level >= HOLD_MIN",
     ),
     WrongNode(
         name="skips_one_seq_if_the_clock_is_behind",
@@ -70,10 +70,10 @@ WRONG = (
         new="tail + 1",
     ),
     WrongNode(
-        name="recovers_with_an_old_participant",
-        case="test_bootstrap_from_a_restored_log_waits_until_all_members_support_gaps",
-        module="txvbcast.core.disks.disk_identity",
-        old=".level < GAP_LEVEL",
-        new=".level < 0",
+        name="obeys_a_hold_in_an_operators_recovery",
+        case="test_bootstrap_from_a_restored_log_reaches_the_level_of_gaps_despite_holds",
+        module="txvbcast.core.disks.bootstrap",
+        old="max(row.level, GAP_LEVEL)",
+        new="row.level",
     ),
 )

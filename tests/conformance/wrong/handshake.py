@@ -12,7 +12,7 @@ WRONG = (
     ),
     WrongNode(
         name="accepts_a_lower_feature_level",
-        case="test_node_with_an_empty_log_rejects_a_peer_below_level_16",
+        case="test_node_with_an_empty_log_rejects_a_peer_below_level_18",
         module="txvbcast.net.link_admission",
         old="theirs.level < LEVEL_MIN",
         new="False",

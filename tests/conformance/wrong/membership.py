@@ -25,6 +25,13 @@ WRONG = (
         new="LEVEL if self.committed else 0",
     ),
     WrongNode(
+        name="overrides_a_hold_below_its_minimum",
+        case="test_old_log_rises_only_to_a_members_hold_and_takes_no_transaction_there",
+        module="txvbcast.core.base.level_rules",
+        old="max(level, HOLD_MIN)",
+        new="max(level, LEVEL_MIN)",
+    ),
+    WrongNode(
         name="raises_the_level_without_a_member",
         case="test_old_log_rises_and_takes_transactions_only_once_all_members_are_linked",
         module="txvbcast.core.disks.member_entries",

@@ -1,9 +1,10 @@
-"""Invariant 64: no transaction enters a log below the minimum feature level, and every bootstrap reaches that level.
+"""Invariant 64: no transaction enters a log below the minimum feature level, and an operator's recovery reaches it.
 
-The level never falls, and only an operator's recovery raises it above a member's ``hold_level``.
+The level never falls, and only such a recovery raises it above a member's ``hold_level``.
 """
 
 from collections.abc import Mapping
+from typing import Final
 
 from tests.simulation.checks.steps import Check, StepHandler
 from txvbcast.core.base.effects import Apply, Send
@@ -11,6 +12,9 @@ from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.store.entry_lists import last_seq
 from txvbcast.wire.messages import LEVEL_MIN, Entry, Forward, MembersEntry, Propose
+
+#: The lowest hold that 0.14.0 obeys. It is stated again here, so that a change of the product's value is a violation.
+HOLD_MIN: Final = 16
 
 
 class LevelCheck(Check):
@@ -34,11 +38,12 @@ class LevelCheck(Check):
             return
         if entry.members:
             self._check_change(entry, entry.members)
+        lowest = LEVEL_MIN
         if entry.members and entry.members.founding:
-            members = members.after(entry)
+            members, lowest = members.after(entry), LEVEL_MIN if self.world.given_up else HOLD_MIN
         elif entry.flight is None:
             return
-        if members.level < LEVEL_MIN:
+        if members.level < lowest:
             raise Violation(f"invariant 64: the log is at feature level {members.level} after {entry}")
 
     def _check_change(self, entry: Entry, change: MembersEntry) -> None:
@@ -48,5 +53,5 @@ class LevelCheck(Check):
         if change.founding and self.world.given_up:
             return
         for node_id in after.standings:
-            if max(before, LEVEL_MIN) <= (hold := self.world.hold_levels.get(node_id) or 0) < after.level:
+            if max(before, HOLD_MIN) <= (hold := self.world.hold_levels.get(node_id) or 0) < after.level:
                 raise Violation(f"invariant 64: node {node_id} holds feature level {hold}, which rises at {entry}")

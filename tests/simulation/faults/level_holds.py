@@ -4,12 +4,13 @@ from random import Random
 
 import attrs
 
+from txvbcast.core.base.level_rules import HOLD_MIN
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.observer import SimObserver
 from txvbcast.wire.messages import LEVEL, LEVEL_MIN
 
-#: The values of ``hold_level``. The first is too low to have an effect.
-HOLD_LEVELS = (LEVEL_MIN - 1, LEVEL_MIN, LEVEL - 1, LEVEL - 1, LEVEL - 1)
+#: The values of ``hold_level``. The first is too low to have an effect. Those below ``LEVEL_MIN`` prevent writes.
+HOLD_LEVELS = (HOLD_MIN - 1, HOLD_MIN, LEVEL_MIN - 1, LEVEL - 1, LEVEL - 1)
 
 
 def set_hold(world: Cluster, node_id: int, level: int | None) -> None:
@@ -23,7 +24,8 @@ def set_hold(world: Cluster, node_id: int, level: int | None) -> None:
 class LevelHolds(SimObserver):
     """An observer that gives one or two members a hold before they start.
 
-    Each may lose it during the run, and gets it back once the level has risen, where it must have no effect.
+    Each may lose it during the run, and gets it back once the level has risen, where it must have no effect. A hold
+    that prevents writes ends in the first half of the run. Its member stands for one of 0.14.0, which starts with it.
     """
 
     def __init__(self, random: Random, seconds: float) -> None:
@@ -34,8 +36,11 @@ class LevelHolds(SimObserver):
         super().on_world(world)
         random = self._random
         for node_id in random.sample(sorted(world.disks), random.randint(1, 2)):
-            world.hold_levels[node_id] = random.choice(HOLD_LEVELS)
-            if random.random() < 0.7:
+            level = world.hold_levels[node_id] = random.choice(HOLD_LEVELS)
+            if HOLD_MIN <= level < LEVEL_MIN:
+                world.clock.post(self._seconds * random.random() / 2, self._release, node_id)
+                world.clock.post(self._seconds, set_hold, world, node_id, None)  # a recovery may revive an early log
+            elif random.random() < 0.7:
                 world.clock.post(self._seconds * random.random(), self._release, node_id)
 
     def _release(self, node_id: int) -> None:

@@ -4,23 +4,12 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from txvbcast.cli.diagnostics.finding import OK, WARNING, Finding
-from txvbcast.core.disks.level_rules import is_in_force
+from txvbcast.core.base.level_rules import is_in_force, prevents_writes
+from txvbcast.wire.messages import LEVEL_MIN
 from txvbcast.wire.status import NodeStatus
 
-#: What a cluster lacks below each feature level that a hold can withhold.
-FEATURES: Final[Mapping[int, tuple[str, ...]]] = {
-    17: ("the features of 0.13.0",),
-    18: (
-        "the guarantee that an instance of an external manager votes on each transaction",
-        "new seqs after an automatic recovery",
-        "the withdrawal of a removed user's certificates",
-        "the long memory for numbered request IDs",
-        "the counting of request IDs towards snapshot_every",
-        "corruption checks of managers that provide only snapshot()",
-        "SQLite's undeclared rowid in dumps",
-        "reports of the runs that a rolled-back host has lost",
-    ),
-}
+#: What a cluster lacks below each feature level above ``LEVEL_MIN``.
+FEATURES: Final[Mapping[int, tuple[str, ...]]] = {}
 
 
 def of_level_holds(status: NodeStatus) -> Iterator[Finding]:
@@ -30,6 +19,8 @@ def of_level_holds(status: NodeStatus) -> Iterator[Finding]:
         names = ", ".join(each["name"] for each in status["members"] if each["hold_level"] == hold)
         setting = f"hold_level: {hold} on {names}"
         withheld = [feature for since, features in FEATURES.items() if since > hold for feature in features]
+        if prevents_writes(hold, level):
+            withheld = [f"level {LEVEL_MIN}, which upgraded nodes need for writes"]
         if not is_in_force(hold, level):
             yield Finding(OK, "feature level", f"{level}; {setting} is too low to have an effect, and can be removed")
         elif not withheld:

@@ -12,9 +12,9 @@ from txvbcast.core.base.coverage import CoverageProbe
 from txvbcast.core.base.effects import MoveAnswered
 from txvbcast.core.base.inputs import MemberChangeRequested
 from txvbcast.core.base.journal import Journal
+from txvbcast.core.base.level_rules import evened_levels
 from txvbcast.core.base.membership_table import NO_DISK, Member, MembershipTable, is_quorum
 from txvbcast.core.disks.disk_identity import DiskRegistry
-from txvbcast.core.disks.level_rules import evened_levels
 from txvbcast.core.elections.election import Election
 from txvbcast.core.terms.master_term import MasterTerm
 from txvbcast.wire.levels import MEMBERS_LEVEL

@@ -40,11 +40,6 @@ def to_confirm(labels: Sequence[Label]) -> Iterator[tuple[int, Label]]:
             yield from ((offset, label) for offset in range(end - label.count, end))
 
 
-def without_instances(labels: Sequence[Label]) -> tuple[Label, ...]:
-    """Return the labels for a cluster below ``INSTANCE_VOTE_LEVEL``."""
-    return tuple([each if each.instances is UNSET else replace(each, instances=UNSET) for each in labels])
-
-
 def for_next_proposal(labels: Sequence[Label]) -> tuple[Label, ...]:
     """Return the labels with which unconfirmed transactions are proposed again.
 

@@ -1,4 +1,4 @@
-# The package of 0.13.0 has no timer, and with --check, the package may not be installed yet.
+# With --check, the package may not be installed yet.
 - name: Look for the backup timer
   ansible.builtin.stat: {path: /lib/systemd/system/txvbcast-backup.timer, get_checksum: false}
   register: txvbcast_timer
@@ -8,4 +8,4 @@
     name: txvbcast-backup.timer
     enabled: "{{ txvbcast_backup_timer | bool }}"
     state: "{{ 'started' if txvbcast_backup_timer | bool else 'stopped' }}"
-  when: txvbcast_timer.stat.exists or txvbcast_backup_timer | bool and not ansible_check_mode
+  when: txvbcast_timer.stat.exists or not ansible_check_mode

@@ -1,4 +1,4 @@
-# Upgraded nodes take no writes while the log is below feature level 16, and reject the peers that keep it there.
+# Upgraded nodes take no writes while the log is below feature level 18, and do not start with a hold there.
 - name: Read the cluster's feature level
   ansible.builtin.command: vbcast status --json
   register: txvbcast_status
@@ -7,6 +7,7 @@
 - name: Check that the cluster can be upgraded node by node
   ansible.builtin.fail:
     msg: >-
-      The cluster is at feature level {{ (txvbcast_status.stdout | from_json).level }}, but a rolling upgrade needs 16.
-      Start, upgrade or remove the member that holds the level back; see docs/operations/upgrading.md.
-  when: (txvbcast_status.stdout | from_json).level < 16
+      The cluster is at feature level {{ (txvbcast_status.stdout | from_json).level }}, but a rolling upgrade needs 18.
+      With the installed package, remove hold_level, and start, upgrade or remove the member that holds the level back;
+      see docs/operations/upgrading.md.
+  when: (txvbcast_status.stdout | from_json).level < 18
