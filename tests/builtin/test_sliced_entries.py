@@ -94,6 +94,12 @@ class SlicedEntryTests(unittest.SynchronousTestCase):
         work = node.external.work(node.external.register("", self), AskWork(1, "external", 0), node.applied)
         self.assertEqual((work.applied, [tx.payload for tx in work.performed]), (2, [b"first"]))
 
+    def test_target_of_a_barrier_is_no_partial_entry(self) -> None:
+        self.patch(executor, "STEP_KEYS", 3)
+        node = Node()
+        self.assertEqual({node.external.last_seq_up_to(node.applied) for _ in node.apply(external(b"a"), DELETE)}, {2})
+        self.assertEqual(node.external.last_seq_up_to(node.applied), 3)
+
     def test_slices_change_nothing_for_any_kind_of_manager(self) -> None:
         def neighbours(name: str, upload: Offer | Chunk) -> list[Item]:
             run = actions.ProposeRun(actions.RunRequest(name, name), "eve", 0, 1000, (1,))

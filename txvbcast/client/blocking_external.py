@@ -1,15 +1,20 @@
 """Run an external resource manager in one thread, which alternates between its votes and its snapshot uploads."""
 
+import threading
 import time
+import weakref
 from collections.abc import Callable, Generator
 from typing import Any
 
 import attrs
 
-from txvbcast.client.blocking_io import BlockingDriver
+from txvbcast.client import forks
+from txvbcast.client.blocking_io import FORKED, BlockingDriver
 from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader, next_work
 from txvbcast.client.failures import ClientClosed
+from txvbcast.client.instance_barriers import InstanceBarrier, ServedInstances
 from txvbcast.client.recipes import Flow, QueryStep, RecipeStep, SleepStep, SubmitStep
+from txvbcast.client.session_driver import CLOSED
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import ResourceManager
 
@@ -25,14 +30,54 @@ class _Wait:
 _Task = Generator[_Wait]
 
 
+class BlockingInstances:
+    """The external resource managers that a blocking client serves, and the barriers on them."""
+
+    def __init__(self) -> None:
+        self._served = ServedInstances()
+        self._threads: weakref.WeakKeyDictionary[ExternalManagerRunner, int] = weakref.WeakKeyDictionary()
+
+    def serve(self, manager: ResourceManager, driver: BlockingDriver) -> None:
+        """Serve ``manager`` in this thread, until the client is closed."""
+        runner = ExternalManagerRunner(manager)
+        self._threads[runner] = threading.get_ident()
+        try:
+            self._served.add(runner)
+            BlockingExternalManager(runner, driver).serve()
+        except BaseException as error:
+            runner.on_stopped(error)
+            driver.wake()
+            raise
+        runner.on_stopped(ClientClosed(CLOSED))
+
+    def barrier(
+        self, manager: ResourceManager, timeout_s: float, driver: BlockingDriver, run: Callable[[Flow[None]], None]
+    ) -> int:
+        """Wait until ``manager`` has applied every committed transaction, and return its position.
+
+        :param run: executes a recipe.
+        """
+        barrier = InstanceBarrier(self._served, manager, timeout_s, time.monotonic)
+        runner = barrier.runner
+        if runner is not None and not runner.stop_reason and self._threads[runner] == threading.get_ident():
+            raise RuntimeError(
+                f"instance_barrier() was called in the thread that serves resource manager {runner.rm}, which can "
+                "apply nothing while it waits; call it from another thread, outside the manager's methods"
+            )
+        run(barrier.find_target())
+        if not driver.wait(barrier.is_over, barrier.deadline_s):
+            raise ClientClosed(CLOSED if driver.process == forks.current_process() else FORKED)
+        return barrier.result()
+
+
 class BlockingExternalManager:
     """The loop that serves one external resource manager in a blocking client.
 
     The polls and the upload are two tasks of the calling thread, so the manager is never called from another one.
     """
 
-    def __init__(self, manager: ResourceManager, driver: BlockingDriver) -> None:
-        self._runner = ExternalManagerRunner(manager)
+    def __init__(self, runner: ExternalManagerRunner, driver: BlockingDriver) -> None:
+        self._runner = runner
         self._driver = driver
         self._tasks: dict[_Task, _Wait] = {}
 
@@ -56,7 +101,9 @@ class BlockingExternalManager:
         uploader = SnapshotUploader(runner, lambda: self._driver.payload_bytes_max)
         while True:
             work = yield from next_work(runner)
-            votes = [runner.vote(tx, runner.ask(tx)) for tx in runner.take(work)]
+            asked = runner.take(work)
+            self._driver.wake()
+            votes = [runner.vote(tx, runner.ask(tx)) for tx in asked]
             if wanted := [vote for vote in votes if vote is not None]:
                 yield QueryStep(runner.ballot(wanted), None)
             if upload := uploader.on_work(work):

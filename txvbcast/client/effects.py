@@ -13,6 +13,7 @@ from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire.client_messages import (
     Changes,
     Items,
+    LastSeq,
     LeaseLeft,
     ManagerResult,
     Outcome,
@@ -170,7 +171,9 @@ class DeliverEvent(msgspec.Struct, frozen=True):
     event: Event
 
 
-Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult]
+Answer = Union[
+    Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult, LastSeq
+]  # fmt: skip
 Effect = Union[
     Dial, Close, Send, SetTimer, Using, AllRefused, DeliverCommitted, DeliverFailed, DeliverResponse,
     DeliverQueryFailed, DeliverEvent

@@ -86,6 +86,8 @@ def of_query(message: QueryMessage) -> Footprint:
     match message:
         case wire.GetKeys():
             return Footprint(message.rm, tuple(_single(key.encode()) for key in message.keys))
+        case wire.AskLastSeq():
+            return Footprint(message.rm, ())
         case wire.ListKeys():
             return Footprint(message.rm, (with_prefix(message.prefix.encode()),))
         case wire.ReadSpans(transaction=bytes(transaction)):

@@ -10,7 +10,7 @@ from txvbcast.wire import client_messages as wire
 
 QueryMessage = Union[
     wire.GetKeys, wire.ListKeys, wire.AskOutcome, wire.AskStatus, wire.AskChanges, wire.ReadSpans, wire.AskLease,
-    wire.AskWork, wire.CastVotes, wire.Settle, wire.AskManager,
+    wire.AskWork, wire.CastVotes, wire.Settle, wire.AskManager, wire.AskLastSeq,
 ]  # fmt: skip
 
 

@@ -377,7 +377,7 @@ class Session:
             case wire.Values() | wire.Items():
                 link.applied = max(link.applied, message.applied)  # a client that keeps reading sends no Ping
                 self._queries.on_answer(link, message)
-            case wire.Outcome() | wire.Settled() | wire.Status() | wire.ManagerResult():
+            case wire.Outcome() | wire.Settled() | wire.Status() | wire.ManagerResult() | wire.LastSeq():
                 self._queries.on_answer(link, message)
             case wire.Changes() | wire.Spans() | wire.LeaseLeft() | wire.Work() | wire.VotesCast():
                 self._queries.on_answer(link, message)

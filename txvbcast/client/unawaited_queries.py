@@ -27,6 +27,7 @@ _READS: Final = (
     wire.Settle,
     wire.AskStatus,
     wire.AskManager,
+    wire.AskLastSeq,
 )
 
 

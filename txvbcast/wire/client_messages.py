@@ -621,6 +621,30 @@ class VotesCast(msgspec.Struct, frozen=True):
     query: Positive
 
 
+class AskLastSeq(msgspec.Struct, frozen=True):
+    """Requests, linearizably, how far an external manager's instances must apply. The response is :class:`LastSeq`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar rm: the name of the resource manager.
+    :ivar timeout_ms: the time after which the node fails the query.
+    """
+
+    query: Positive
+    rm: str
+    timeout_ms: Positive
+
+
+class LastSeq(msgspec.Struct, frozen=True):
+    """The response to :class:`AskLastSeq`.
+
+    :ivar query: the number that the client gives a query, which the responses echo.
+    :ivar seq: the seq of the manager's last committed transaction or of its snapshot, whichever is later, or 0.
+    """
+
+    query: Positive
+    seq: Count
+
+
 class AskManager(msgspec.Struct, frozen=True):
     """Reads a resource manager through its ``query`` method. The response is :class:`ManagerResult`.
 
@@ -812,12 +836,12 @@ class QueryFailed(msgspec.Struct, frozen=True):
 
 Query = (
     GetKeys | ListKeys | AskOutcome | AskStatus | Follow | AskChanges | ReadSpans | AskLease | AskWork | CastVotes
-    | Settle | AskManager
+    | Settle | AskManager | AskLastSeq
 )  # fmt: skip
 ToNode = Union[ClientHello, Submit, Query, Unfollow, Ping]
 ToClient = Union[
     Welcome, Refused, Leaving, Pong, Committed, Failed, Values, Items, Outcome, Status, Following, Event, QueryFailed,
-    Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult,
+    Changes, Spans, LeaseLeft, Work, VotesCast, Settled, ManagerResult, LastSeq,
 ]  # fmt: skip
 ClientMessage = Union[ToNode, ToClient]
 
@@ -829,7 +853,7 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     158: Follow, 159: Unfollow, 160: Event, 161: QueryFailed, 162: Following,
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
     169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast, 173: Settle, 174: Settled,
-    175: AskManager, 176: ManagerResult,
+    175: AskManager, 176: ManagerResult, 177: AskLastSeq, 178: LastSeq,
 }  # fmt: skip
 #: The highest message type number to assume for a node that does not report one in its Welcome.
 FIRST_NEWEST: Final = 162

@@ -38,6 +38,7 @@ REQUIREMENTS: Final[Mapping[type, Requirement]] = {
     m.Unfollow: NOTHING,
     m.AskWork: WRITE_ALL,
     m.CastVotes: WRITE_ALL,
+    m.AskLastSeq: WRITE_ALL,
 }
 
 

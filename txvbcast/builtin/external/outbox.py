@@ -56,6 +56,11 @@ class ExternalOutbox:
         """Return whether the outbox is known to hold every transaction after log entry ``seq``."""
         return self._first < len(self._kept) and bool(self._kept[self._first].seq <= seq)
 
+    def last_seq_up_to(self, seq: int) -> int:
+        """Return the seq of the last kept transaction at or before log entry ``seq``, or 0."""
+        end = self._offset_after(seq)
+        return int(self._kept[end - 1].seq) if end > self._first else 0
+
     def count_after(self, seq: int) -> int:
         """Return the number of transactions after entry ``seq``."""
         return len(self._kept) - self._offset_after(seq)
