@@ -37,8 +37,8 @@ class Scheduler:
 
     async def run(self, client: Client, lock: Lock, job: str, value: bytes) -> None:
         """Record a run. The condition fences out a leader that does not know yet that it was replaced."""
-        still_leads = steps.when(lock.key, create_revision=lock.token)
-        await client.txn([still_leads], [steps.put(f"runs/{job}", value + b" by " + self.name.encode())], check=True)
+        still_leads = [steps.when(lock.key, create_revision=lock.token), steps.when(lock.key, lease=lock.lease)]
+        await client.txn(still_leads, [steps.put(f"runs/{job}", value + b" by " + self.name.encode())], check=True)
 
     async def follow(self, client: Client, jobs: dict[str, bytes]) -> None:
         """Keep ``jobs`` equal to the configuration."""

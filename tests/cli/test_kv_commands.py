@@ -21,8 +21,9 @@ from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
 from txvbcast.errors import NoQuorum, OutcomeUnknown
+from txvbcast.kv import reader
 from txvbcast.kv.watches import cursor as watch_cursor
-from txvbcast.wire.kv import delete_payload
+from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
 
 STREAM = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
@@ -401,6 +402,46 @@ class LockTests(KeyCase):
             self.assertIn(f"process {holder.transport.pid} is ahead in the queue".encode(), child.err)
         self.assertEqual(len(self.keys()), 1)
         await self.end(holder)
+
+    async def check_other_keys_block_nobody(self, count: int) -> None:
+        nested = self.start("kv", "lock", "backup/of/ann", *self.HOLD)
+        await until(lambda: nested.out)
+        for number in range(count):
+            self.node.submit("kv", put_payload(f"backup/!{number}", b"data"))
+        holder = await self.hold("--wait", "0s")
+        revision = self.node.kv.store.revision
+        refused = self.start("kv", "lock", "--wait", "0s", "backup", "true")
+        self.assertEqual((await refused.done, self.node.kv.store.revision), (1, revision))
+        self.assertIn(f"process {holder.transport.pid} is ahead in the queue".encode(), refused.err)
+        waiter = self.start("kv", "lead", "backup", *self.SHOW)
+        await until(lambda: len(self.keys_service.watches) == 1)
+        await self.end(holder)
+        self.assertEqual(await waiter.done, 7)
+        await self.end(nested)
+
+    async def test_data_and_other_names_block_nobody_and_a_refusal_writes_no_key(self) -> None:
+        await self.check_other_keys_block_nobody(1)
+
+    async def test_holder_is_found_beyond_the_first_page_of_keys(self) -> None:
+        self.patch(reader, "KEYS_MAX", 3)
+        await self.check_other_keys_block_nobody(5)
+
+    async def test_waiter_sees_a_release_that_follows_its_join_in_the_same_entry(self) -> None:
+        holder = await self.hold()
+        firsts, add = [], self.keys_service.watches.add
+        self.patch(self.keys_service.watches, "add", lambda *given: firsts.append(given[1].next) or add(*given))
+        waiter = self.start("kv", "lock", "backup", "true")
+        await until(lambda: firsts)
+        self.assertEqual(firsts[0], max(version for _, _, version in self.node.kv.items("backup/")))
+        await self.end(holder)
+        self.assertEqual(await waiter.done, 0)
+
+    async def test_key_that_loses_its_lease_terminates_the_command_and_frees_the_lock(self) -> None:
+        child = await self.hold("--ttl", "6s")
+        self.node.submit("kv", put_payload(*self.keys(), b""))
+        successor = self.start("kv", "lock", "--wait", "0s", "backup", "true")
+        self.assertEqual((await successor.done, await child.done), (0, 5))
+        self.assertIn(b"was written without its lease", child.err)
 
     async def test_lost_lease_terminates_the_command(self) -> None:
         child = await self.hold("--ttl", "1s")

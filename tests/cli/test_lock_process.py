@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.cli.connection.failover import Failover, apis
 from txvbcast.cli.kv import lock_process
+from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.lock_steps import HeldLock, LockClaim
 from txvbcast.errors import NoQuorum
 
@@ -32,13 +33,13 @@ class FinalCheckTests(SynchronousTestCase):
         """Return the verdict. A read that returns None fails, and any further read hangs."""
         script = iter(reads)
 
-        async def is_held(*_: object) -> bool:
+        async def read_key(*_: object) -> KeyInfo | None:
             read = next(script, None)
             if (answer := read() if read else await asyncio.Future()) is None:
                 raise NoQuorum("cut off")
-            return answer
+            return KeyInfo(HELD.claim.key, b"", 2, 2, HELD.token, 1, HELD.claim.lease) if answer else None
 
-        self.process._requests.is_held = is_held
+        self.process._requests.read_key = read_key
         return self.process._loop.run_until_complete(asyncio.wait_for(self.process._find_loss(HELD, self.lease), 60))
 
     def test_failed_read_within_the_ttl_is_no_loss(self) -> None:

@@ -112,6 +112,35 @@ class Sweeps:
             unraisable.clear()
             hold()
 
+    def acquire(self) -> None:
+        """An interrupted acquisition needs no release."""
+        lock = self._client.lock(f"{self._prefix}lock", ttl=TTL_S, timeout=WAIT_S, wait=WAIT_S)
+        for _ in self._sweep:
+            self._interrupted(lock.acquire)
+            unraisable.clear()
+            assert not self._sweep.where or lock.acquire()
+            assert lock.release()
+
+    def release(self) -> None:
+        """Only an exception before the release's first statement leaves the lock held."""
+        lock = self._client.lock(f"{self._prefix}lock", ttl=TTL_S, timeout=WAIT_S, wait=WAIT_S)
+        for _ in self._sweep:
+            assert lock.acquire()
+            self._interrupted(lock.release)
+            unraisable.clear()
+            assert lock.release() == (self._sweep.count == 0), "the lock was still held"
+        assert lock.acquire()
+
+    def refused_acquire(self) -> None:
+        """The exception arrives while a waiter leaves the queue, and no ``with`` statement watches over it."""
+        name = f"{self._prefix}lock"
+        lock = self._client.lock(name, ttl=TTL_S, timeout=WAIT_S)
+        with self._other.lock(name, ttl=TTL_S, timeout=WAIT_S):
+            for _ in self._sweep:
+                self._interrupted(lambda: lock.acquire(timeout=0.05))
+                self._check_next_call()
+        assert lock.acquire(timeout=WAIT_S)
+
     def refused_lock(self) -> None:
         """The exception arrives while the call cleans up after an error of its own."""
         name = f"{self._prefix}lock"

@@ -31,9 +31,10 @@ async def fails_with(error, method, *args):
     return False
 
 
-async def in_child(client, session, lock, lease, block):
+async def in_child(client, session, lock, acquired, lease, block):
     assert "forked child" in lock.lost
-    assert await result(lock.when_lost()) == lock.lost == lease.lost
+    assert await result(lock.when_lost()) == lock.lost == acquired.lost == lease.lost
+    assert await result(acquired.release()) is False
     assert await fails_with(Aborted, lease.keep_alive)
     assert await fails_with(Aborted, lease.revoke)
     await block.aclose()
@@ -41,6 +42,7 @@ async def in_child(client, session, lock, lease, block):
         assert await fails_with(RuntimeError if FORK == "python" else ClientClosed, client.put, "child", "")
     else:
         assert await result(client.put(f"child/{FORK}", "", if_version=0, timeout=WAIT_S))
+        assert await result(acquired.acquire(blocking=False)) is False
     assert client.session != session
 
 
@@ -49,11 +51,13 @@ async def main(*_):
     client = await result(connecting(ENDPOINT, timeout=WAIT_S))
     session, lease = client.session, await result(client.lease(3600, WAIT_S))
     lock = client.lock("job", 3600, timeout=WAIT_S)
+    acquired = client.lock("other", 3600, timeout=WAIT_S)
+    assert await result(acquired.acquire())
     async with AsyncExitStack() as block:
         await result(block.enter_context(lock) if KIND == "blocking" else block.enter_async_context(lock))
         if not (os.fork() if FORK == "python" else ctypes.PyDLL(None).fork()):
             try:
-                await in_child(client, session, lock, lease, block)
+                await in_child(client, session, lock, acquired, lease, block)
             except BaseException:  # noqa: BLE001 - the child must not return into the parent's code
                 traceback.print_exc()
                 os._exit(1)
@@ -63,6 +67,7 @@ async def main(*_):
         await result(lease.keep_alive())
         assert (lock.lost, client.session) == ("", session)
     assert await result(client.get(lock.key, timeout=WAIT_S)) is None
+    assert await result(acquired.release()) is True
     await result(client.close())
 
 

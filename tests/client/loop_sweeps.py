@@ -94,17 +94,32 @@ class Sweeps:
 
     async def lock(self) -> None:
         """The object can be entered again, and each key is revoked or expires."""
-        prefix = f"{self._prefix}locks/"
 
         async def hold(lock: Any) -> None:
             with suppress(Aborted):  # on a busy machine, the short lease can end first
                 async with lock:
                     pass
 
+        await self._sweep_locks(hold)
+
+    async def acquire(self) -> None:
+        """The same holds without a block, if the program calls ``release`` after an exception."""
+
+        async def hold(lock: Any) -> None:
+            with suppress(Aborted):
+                await lock.acquire()
+            await lock.release()
+
+        await self._sweep_locks(hold, lambda lock: lock.release())
+
+    async def _sweep_locks(self, hold: Callable[[Any], Awaitable[None]], clean_up: Any = None) -> None:
+        prefix = f"{self._prefix}locks/"
         for number in self._sweep:
             lock = self._client.lock(f"{prefix}{number}", ttl=3, timeout=WAIT_S, wait=0)
             await self._interrupted(lambda lock=lock: hold(lock))
             await self._check_next_calls()
+            if clean_up is not None:
+                await clean_up(lock)
             await hold(lock)
         while keys := await self._client.items(prefix, timeout=WAIT_S):
             await anext(self._client.watch(prefix, since=keys.applied + 1))

@@ -49,6 +49,20 @@ class SweepTests(ClusterCase):
     def test_no_blocking_lock_stays_held(self):
         self.sweep("blocking_sweeps", "lock Stop", "refused_lock Alarm")
 
+    def test_no_blocking_lock_stays_held_without_a_block(self):
+        self.sweep("blocking_sweeps", "acquire Stop", "release Alarm")
+
+    @thorough
+    def test_blocking_waiter_without_a_block_leaves_the_queue(self):
+        self.sweep("blocking_sweeps", "refused_acquire Stop")
+
+    def test_no_asyncio_lock_stays_held_without_a_block(self):
+        self.sweep("loop_sweeps", "asyncio acquire Alarm")
+
+    @thorough
+    def test_no_twisted_lock_stays_held_without_a_block(self):
+        self.sweep("loop_sweeps", "twisted acquire Alarm")
+
     def test_asyncio_client_stays_right(self):
         self.sweep("loop_sweeps", *(f"asyncio {name} Alarm" for name in ("get", "put", "watch", "lock")))
 

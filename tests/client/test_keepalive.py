@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.client import lock_recipes, lock_steps, recipes
 from txvbcast.client.keepalive import LeaseKeepAlive
-from txvbcast.client.kv_results import FoundKeys, KeyInfo
+from txvbcast.client.kv_results import KeyInfo
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, Overloaded
 from txvbcast.wire.client_messages import LeaseLeft
 
@@ -93,7 +93,7 @@ class KeyCheckTests(SynchronousTestCase):
         return flow
 
     def test_missing_key_is_a_loss_that_leaves_no_time(self) -> None:
-        self.assertRaises(StopIteration, self.renew().send, False)
+        self.assertRaises(StopIteration, self.renew().send, None)
         self.assertIn("'job/7' was deleted", self.schedule.lost)
         self.assertIsNone(self.schedule.stop_within_s(self.now_s))
 
@@ -107,7 +107,7 @@ class KeyCheckTests(SynchronousTestCase):
     def test_read_that_sees_the_holders_own_release_is_no_loss(self) -> None:
         flow = self.renew()
         self.schedule.is_released = True
-        self.assertRaises(StopIteration, flow.send, False)
+        self.assertRaises(StopIteration, flow.send, None)
         self.assertEqual(self.schedule.lost, "")
 
 
@@ -119,13 +119,13 @@ class AcquireTests(SynchronousTestCase):
     def test_waiter_keeps_its_place_while_there_is_no_quorum(self) -> None:
         flow = lock_recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "")
         next(flow)
-        flow.send((5, FoundKeys((self.AHEAD, self.MINE), False)))
+        flow.send(lock_steps.LockQueue("job", (self.AHEAD, self.MINE), 5, 5, True))
         flow.throw(NoQuorum("cut off"))
         self.assertIsInstance(flow.throw(NoQuorum("cut off")), recipes.SleepStep)
-        token = recipes.run(flow, lambda step: (9, FoundKeys((self.MINE,), False)))
+        token = recipes.run(flow, lambda step: lock_steps.LockQueue("job", (self.MINE,), 10, 9))
         self.assertEqual(token, 5)
 
     def test_lock_is_not_acquired_with_a_lease_that_was_given_up(self) -> None:
         flow = lock_recipes.acquire(self.CLAIM, 5.0, lambda: None, lambda: "no renewal")
         with self.assertRaisesRegex(Aborted, "cannot acquire lock 'job': no renewal"):
-            recipes.run(flow, lambda step: (5, FoundKeys((self.MINE,), False)))
+            recipes.run(flow, lambda step: lock_steps.LockQueue("job", (self.MINE,), 5, 5, True))

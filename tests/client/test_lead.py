@@ -15,6 +15,7 @@ from txvbcast.client.lead_rules import QueuePosition
 from txvbcast.client.lock_steps import LockClaim
 from txvbcast.client.replacement import is_later_generation
 from txvbcast.core.base.notice import Notice
+from txvbcast.kv import reader
 from txvbcast.node.absence.policy import STALL
 
 
@@ -237,6 +238,33 @@ class FaultTests(LeadCase):
         self.assertIn("was deleted", holder.locks[0].lost)
 
 
+class OtherKeyTests(LeadCase):
+    def test_data_and_other_names_block_nobody(self):
+        self.patch(reader, "KEYS_MAX", 2)
+        self.cluster.wait(self.operator.txn(then=[steps.put(f"job/{name}", "") for name in ("!", "!/a", "x", "y")]))
+        self.cluster.wait(self.operator.lock("job/cart").acquire())
+        self.cluster.announce(3)
+        absent = self.start(3)
+        self.assertEqual(self.working_after(1), [absent])
+        standby = self.start(2)
+        self.assertEqual(self.working_after(1), [standby])
+
+    def test_changes_of_other_keys_cause_no_listing(self):
+        holder, listed = self.start(None), []
+        requests = holder.client._leaders._requests
+        read_queue = requests.read_queue
+        self.patch(requests, "read_queue", lambda name: listed.append(name) or read_queue(name))
+        self.cluster.wait(self.operator.put("job/state", ""))
+        self.cluster.wait(self.operator.lock("job/cart").acquire())
+        self.assertEqual((self.working_after(1), listed), ([holder], []))
+
+    def test_holder_whose_key_loses_its_lease_stops(self):
+        holder, standby = self.start(1), self.start(2)
+        self.cluster.wait(self.operator.put(holder.locks[0].key, ""))
+        self.assertEqual(self.working_after(0.2), [standby])
+        self.assertIn("without its lease", holder.locks[0].lost)
+
+
 class LogTests(LeadCase):
     def setUp(self):
         super().setUp()
@@ -259,17 +287,6 @@ class LogTests(LeadCase):
                 "info: standing aside while others contend for lock 'job': member node1 has announced an absence",
             ],
         )
-
-    def test_key_without_a_lease_is_reported_once_by_each_program_that_it_blocks(self):
-        holder = self.start(1)
-        self.cluster.wait(self.operator.put("job/\n{note}", ""))
-        self.cluster.announce(3)
-        self.start(2), self.start(3)
-        self.assertEqual(self.working_after(2 * TTL_S), [holder])
-        warning = (
-            r"warn: lock 'job' is blocked by the key 'job/\n{note}', which has no lease and never expires; delete it"
-        )
-        self.assertEqual([line for line in self.lines() if line.startswith("warn")], [warning] * 2)
 
     def test_waiter_is_told_whether_its_key_or_its_lease_has_gone(self):
         holder, _ = self.start(1), self.start(2)

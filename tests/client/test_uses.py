@@ -3,7 +3,7 @@
 import os
 import sys
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -11,6 +11,7 @@ from tests import ROOT, child_timeouts
 from tests.client.test_single_node import SingleNodeCase
 from tests.patience import WAIT_S
 from tests.tiers import extended
+from txvbcast.client import blocking_kv
 from txvbcast.client.blocking_links import BlockingLinks
 from txvbcast.testing import KeyValueCluster
 
@@ -89,6 +90,47 @@ class BlockingTests(SingleNodeCase):
             self.assertIsNotNone(await deferToThread(client.get, lock.key, timeout=WAIT_S))
             await deferToThread(lock.__exit__)
             self.assertEqual(await deferToThread(client.items, "job/", timeout=WAIT_S), [])
+
+    async def test_normal_exit_revokes_once_and_keeps_the_object_in_use_until_then(self):
+        await self.start()
+        client, calls = await self.blocking_client(), []
+        start_daemon, revoke = blocking_kv.start_daemon, blocking_kv.Lease.revoke
+
+        def try_to_enter_and_revoke(lease):
+            calls.append("revoke")
+            self.assertRaises(RuntimeError, entered.__enter__)
+            revoke(lease)
+
+        def use():
+            with entered:
+                pass
+
+        self.patch(blocking_kv, "start_daemon", lambda *given: calls.append("thread") or start_daemon(*given))
+        self.patch(blocking_kv.Lease, "revoke", try_to_enter_and_revoke)
+        for entered in client.lock("job", timeout=WAIT_S), await deferToThread(client.lease, timeout=WAIT_S):
+            calls.clear()
+            await deferToThread(use)
+            self.assertEqual(calls, ["thread", "revoke"], entered)
+
+    async def test_lock_without_a_block_is_released_once_by_any_thread(self):
+        await self.start()
+        client = await self.blocking_client()
+        lock, other = (client.lock("job", 60.0, timeout=WAIT_S) for _ in range(2))
+        self.assertIs(await deferToThread(lock.acquire), True)
+        self.assertIs(await deferToThread(other.acquire, blocking=False), False)
+        self.assertEqual(((await deferToThread(other.holder)).key, other.release()), (lock.key, False))
+        releases = await gatherResults([deferToThread(lock.release) for _ in range(4)])
+        self.assertEqual((sum(releases), lock.when_lost(), await deferToThread(lock.holder)), (1, "", None))
+
+        def lose_and_release():
+            with lock:
+                client.put(lock.key, "", timeout=WAIT_S)
+                self.assertIs(lock.release(), False)
+                self.assertRaises(RuntimeError, lock.acquire)
+            self.assertIn("without its lease", lock.lost)
+            return lock.acquire(blocking=False), lock.release()
+
+        self.assertEqual(await deferToThread(lose_and_release), (True, True))
 
 
 @extended

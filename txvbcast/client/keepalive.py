@@ -24,12 +24,16 @@ INHERITED: Final = "this process is a forked child, and the lease belongs to its
 def check_ttl(ttl: object) -> int:
     """Validate a lease's TTL, and return it in seconds.
 
-    :raises TypeError: ``ttl`` is not an integer.
-    :raises ValueError: ``ttl`` is out of range.
+    :raises TypeError: ``ttl`` is not a number.
+    :raises ValueError: ``ttl`` has a fraction, or is out of range.
     """
-    time_s = arguments.whole_number("ttl", ttl)
+    if isinstance(ttl, bool) or not (isinstance(ttl, float) or hasattr(ttl, "__index__")):
+        raise TypeError(f"ttl must be an int or a float, in whole seconds, got {type(ttl).__name__}")
+    if isinstance(ttl, float) and not ttl.is_integer():
+        raise ValueError(f"ttl must be a whole number of seconds, got {ttl}")
+    time_s = int(ttl) if isinstance(ttl, float) else arguments.whole_number("ttl", ttl)
     if not 1 <= time_s <= DURATION_S_MAX:
-        raise ValueError(f"ttl must be 1 to {DURATION_S_MAX:.0f} s, got {time_s}")
+        raise ValueError(f"ttl must be 1 to {DURATION_S_MAX:.0f} s, got {ttl}")
     return time_s
 
 

@@ -61,7 +61,8 @@ class TxnResult:
 
     :ivar succeeded: whether all conditions held.
     :ivar seq: the transaction's log entry. For a read-only transaction, the last entry that it saw. To learn the
-        version of a key that the transaction puts, add a ``get`` after the put.
+        version of a key that the transaction puts, add a ``get`` after the put. Other writes can follow a write in
+        its entry, so a watch that must miss none of them starts at ``seq``, and not after it.
     :ivar revision: the store's revision after the transaction.
     :ivar results: one result for each operation that was run.
     """

@@ -1,13 +1,14 @@
 """The requests that a leader makes, and their implementation on the native protocol."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, Protocol
 
 from txvbcast.client import lock_recipes, lock_steps, results
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.async_kv import Lease, Lock
-from txvbcast.client.failures import ClientClosed, ClusterReplaced
-from txvbcast.client.kv_results import KeyInfo
+from txvbcast.client.failures import ClientClosed, ClusterReplaced, HistoryCompacted
+from txvbcast.client.kv_results import WatchCursor
 from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.session_driver import CLOSED
 from txvbcast.wire.client_messages import AskStatus
@@ -29,11 +30,11 @@ class LeadRequests(Protocol):
     async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool) -> bool:
         """Add a claim's key to its lock's queue, and return whether it was added."""
 
-    async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
-        """Return the seq of a linearizable read, and the keys that a lock's queue had then, oldest first."""
+    async def read_queue(self, name: str) -> lock_steps.LockQueue:
+        """List a lock's queue."""
 
-    async def await_change(self, name: str, seq: int, longest_s: float) -> None:
-        """Wait until a lock's queue may have changed after the log entry ``seq``, for at most ``longest_s``."""
+    async def await_change(self, queue: lock_steps.LockQueue, longest_s: float) -> None:
+        """Wait until a lock's queue may have changed since its listing, for at most ``longest_s``."""
 
     async def status(self) -> Mapping[str, Any]:
         """Return a node's status."""
@@ -79,13 +80,22 @@ class NativeRequests:
         await self._client.submit(RM, encode_command(RevokeLease(lease.id)), timeout=TIMEOUT_S)
 
     async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool) -> bool:
-        return await self._client._run(lock_recipes.join_queue(claim, TIMEOUT_S, only_if_empty))
+        return (await self._client._run(lock_recipes.join_queue(claim, TIMEOUT_S, only_if_empty))).has_joined
 
-    async def read_queue(self, name: str) -> tuple[int, list[KeyInfo]]:
-        return await self._client._run(lock_recipes.read_queue(RM, name, TIMEOUT_S))
+    async def read_queue(self, name: str) -> lock_steps.LockQueue:
+        return await self._client._run(lock_recipes.lock_queue(lock_steps.LockQueueStep(RM, name, TIMEOUT_S)))
 
-    async def await_change(self, name: str, seq: int, longest_s: float) -> None:
-        await self._client._run(lock_recipes.await_change(RM, f"{name}/", seq + 1, longest_s))
+    async def await_change(self, queue: lock_steps.LockQueue, longest_s: float) -> None:
+        cursor, now_s = WatchCursor(RM, f"{queue.name}/", queue.next_seq), self._client._monotonic_s
+        until_s = now_s() + longest_s
+        with suppress(HistoryCompacted):
+            while (left_s := until_s - now_s()) > 0:
+                changes = await self._client._run(lock_recipes.await_changes(cursor.question, left_s))
+                if changes is None:
+                    return
+                cursor.add(changes)
+                if any(queue.is_changed_by(key) for entry in iter(cursor.take, None) for key in entry.keys):
+                    return
 
     async def status(self) -> Mapping[str, Any]:
         return results.status_document(await self._client._ask(AskStatus(1), TIMEOUT_S))

@@ -68,11 +68,6 @@ def contender_value(holder: str, member: int) -> str:
     return f"{holder}, runs_on={member}" if member else holder
 
 
-def blocking_key(queue: Sequence[KeyInfo], token: int = 0) -> str | None:
-    """Return the oldest key without a lease that is ahead of ``token``, or of a newcomer. It will never expire."""
-    return next((each.key for each in queue if not each.lease and (not token or each.create_revision < token)), None)
-
-
 class QueuePosition:
     """A claim's position in a lock's queue.
 
@@ -88,8 +83,8 @@ class QueuePosition:
         self._successor: KeyInfo | None = None
 
     def update(self, queue: Sequence[KeyInfo]) -> bool:
-        """Record a linearizable listing of the queue, oldest key first. Return False if the claim's key is gone."""
-        token = next((each.create_revision for each in queue if each.key == self.claim.key), 0)
+        """Record a linearizable listing of the contenders, oldest first. Return False if the claim's key is gone."""
+        token = next((each.create_revision for each in queue if self.claim.owns(each)), 0)
         if not token or self.token not in (0, token):
             return False
         self.is_displaced = self.holds and queue[0].create_revision != token
@@ -103,7 +98,7 @@ class QueuePosition:
             return False
         if not self.holds:
             return True
-        if self._successor is None or not self._successor.lease:
+        if self._successor is None:
             return False
         # A waiter on an absent member's machine is about to leave, or was paused before it could.
         runs_on = _RUNS_ON.search(self._successor.value)

@@ -39,7 +39,7 @@ class LeaderService(Service):
         connect: Callable[[], Awaitable[Client]],
         name: str,
         work: Callable[[Client, Lock], Awaitable[object]],
-        ttl: int = 20,
+        ttl: float = 20,
         runs_on: str | int | None = None,
         *,
         on_halt: Callable[[BaseException], None] | None = None,

@@ -1,8 +1,9 @@
-"""Restrict a lease or a lock to one ``with`` block at a time, and notice the end of that block, however it ends.
+"""Restrict a lease or a lock to one use at a time, and notice the end of a ``with`` block, however it ends.
 
 An exception from outside, such as Ctrl-C, can arrive before the first line of ``__exit__``, where no ``try`` catches
-it. But a ``with`` statement looks up the exit method just before it enters, and holds that bound method until it ends.
-A weak reference to it therefore shows whether the block is still running.
+it. But a ``with`` statement looks up the exit method just before it enters, and holds it in order to call it.
+A weak reference to it therefore shows whether the block is still running. The method is an ordinary callable object,
+which lives until its call has returned. The interpreter would take a bound method apart, and drop it before the call.
 """
 
 import dis
@@ -11,34 +12,37 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from types import MethodType
+from functools import partial
 from typing import Any, cast
 
 
 class Use:
-    """One block of a lease or a lock.
+    """One block of a lease or a lock, or the time from a lock's ``acquire`` to its ``release``.
 
     :param current_process: returns a number that changes in a forked child.
     :ivar statement: a weak reference to the exit method that the ``with`` statement holds. It is None if the block was
         entered in another way.
+    :ivar has_exit: whether the use lasts until an exit method has finished, even if the lock is released earlier.
+    :ivar is_ended: whether the use has ended. Clean-up code sets it directly, because a call could be interrupted.
     """
 
-    def __init__(self, current_process: Callable[[], int]) -> None:
+    def __init__(self, current_process: Callable[[], int], has_exit: bool = True) -> None:
+        self.has_exit = has_exit
         self.statement: weakref.ref[Any] | None = None
         self._current_process = current_process
         self._process = current_process()
-        self._is_ended = False
+        self.is_ended = False
 
     @property
     def is_open(self) -> bool:
         """Whether the block is running in this process."""
-        if self._is_ended or self._process != self._current_process():
+        if self.is_ended or self._process != self._current_process():
             return False
         return (statement := self.statement) is None or statement() is not None
 
     def end(self) -> None:
         """Record that the block has ended."""
-        self._is_ended, self.statement = True, None
+        self.is_ended, self.statement = True, None
 
 
 class Uses:
@@ -101,7 +105,7 @@ class _BlockExit:
     def __get__(self, instance: Any, owner: type | None = None) -> Callable[..., Any]:
         if instance is None:
             return self._function
-        method = MethodType(self._function, instance)
+        method = partial(self._function, instance)
         if _is_with_statement():  # other callers, such as ExitStack, may drop the method and keep the lock
             instance._uses.on_exit_looked_up(method)
         return method

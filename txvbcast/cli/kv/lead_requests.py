@@ -14,14 +14,15 @@ from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api, ApiResponse
 from txvbcast.cli.connection.async_failover import AsyncFailover
 from txvbcast.cli.connection.failover import RETRY_S, Failover
 from txvbcast.cli.connection.resends import Resender
+from txvbcast.cli.kv.lock_requests import find_contenders, key_info, queue_transaction
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
-from txvbcast.client import lock_steps, recipes
+from txvbcast.client import lock_recipes, lock_steps, recipes
 from txvbcast.client.async_kv import Lease
 from txvbcast.client.asyncio_loop import AsyncioLoop
 from txvbcast.client.failures import BadRequest
-from txvbcast.client.kv_results import FoundKeys, KeyInfo
+from txvbcast.client.kv_results import KeyInfo
 from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
 from txvbcast.client.recipe_runner import RecipeRunner
 from txvbcast.errors import Aborted, NoQuorum
@@ -39,9 +40,12 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
     The HTTP API is not bound to a generation, so a leader continues with a restored cluster that trusts it.
 
     A method's ``limit_s`` is the time for the attempts on all nodes together.
+
+    :ivar queue_limit_s: that time for a request that joins or lists a lock's queue.
     """
 
     def __init__(self, nodes: Failover, loop: asyncio.AbstractEventLoop) -> None:
+        self.queue_limit_s = TIMEOUT_S
         self._loop = loop
         self._resender = Resender()
         self._nodes = AsyncFailover(nodes, loop)
@@ -74,38 +78,32 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
                     return
             await send()
 
-    async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool, limit_s: float = TIMEOUT_S) -> bool:
-        body = {
-            "if": [{"prefix": f"{claim.name}/", "create_revision": 0}] if only_if_empty else [],
-            "then": [{"put": claim.key, "value": claim.holder, "lease": claim.lease}],
-        }
-        response = await self._send("POST", "/v1/kv", body, request_id=new_request_id(), limit_s=limit_s)
-        return response.field("succeeded", bool)
+    async def join(self, claim: lock_steps.LockClaim, only_if_empty: bool) -> bool:
+        return (await self._run(lock_recipes.join_queue(claim, TIMEOUT_S, only_if_empty))).has_joined
 
-    async def read_queue(self, name: str, limit_s: float = TIMEOUT_S) -> tuple[int, list[KeyInfo]]:
-        def read(api: Api) -> tuple[int, list[KeyInfo]]:
-            body = {"then": [{"list": f"{name}/"}]}
-            response = api.send("POST", "/v1/kv", {"timeout_ms": to_ms(TIMEOUT_S)}, body, TIMEOUT_S, changes=False)
-            queue = sorted(_listed_queue(response, name), key=lambda each: each.create_revision)
-            return response.field("seq", int), queue
+    async def read_queue(self, name: str) -> lock_steps.LockQueue:
+        return await self._list_queue(lock_steps.LockQueueStep(RM, name, TIMEOUT_S))
 
-        return await self._nodes.call(read, limit_s)
-
-    async def is_held(self, held: lock_steps.HeldLock, timeout_s: float, limit_s: float) -> bool:
-        """Return whether a linearizable read finds a lock's key with its token."""
-        body = {"if": [{"key": held.claim.key, "create_revision": held.token}]}
+    async def read_key(self, claim: lock_steps.LockClaim, timeout_s: float, limit_s: float) -> KeyInfo | None:
+        """Read a claim's key linearizably. Return None if it is missing."""
+        body = {"then": [{"get": claim.key}]}
         response = await self._send("POST", "/v1/kv", body, timeout_s, changes=False, limit_s=limit_s)
-        return response.field("succeeded", bool)
+        key = key_info(response.objects("results")[0])
+        return key if key.version else None
 
-    async def await_change(self, name: str, seq: int, longest_s: float) -> None:
-        await self._await_change(f"{name}/", seq + 1, longest_s)
+    async def await_change(self, queue: lock_steps.LockQueue, longest_s: float) -> None:
+        await self._await_change(f"{queue.name}/", queue.next_seq, longest_s, queue.is_changed_by)
 
-    async def _await_change(self, prefix: str, first: int | None, longest_s: float) -> None:
+    async def _await_change(
+        self, prefix: str, first: int | None, longest_s: float, matters: Callable[[KeyInfo], bool] = lambda _: True
+    ) -> None:
         def watch(api: Api) -> None:
-            began_s = time.monotonic()
+            began_s, open_s = time.monotonic(), min(longest_s, WATCH_S_MAX)
             with suppress(CommandError):
-                for _ in KeyEvents(api, prefix, first, silence_s=min(longest_s, WATCH_S_MAX)):
-                    return
+                for event in KeyEvents(api, prefix, first, silence_s=open_s):
+                    is_over = event.get("kind") != "change" or time.monotonic() >= began_s + open_s
+                    if is_over or any(matters(key_info(change)) for change in event["changes"]):
+                        return
             time.sleep(max(0.0, began_s + RETRY_S - time.monotonic()))  # the watch has failed: do not ask again at once
 
         await self._nodes.follow(watch, longest_s)
@@ -172,16 +170,26 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
             case lock_steps.LockQueueStep():
                 return self._list_queue(step)
             case lock_steps.LockCheckStep():
-                return self.is_held(step.held, step.timeout_s, step.timeout_s)
+                return self.read_key(step.claim, step.timeout_s, step.timeout_s)
             case recipes.SleepStep():
                 return self._sleep(step.delay_s)
         raise TypeError(f"cannot execute {step} over HTTP")
 
-    async def _list_queue(self, step: lock_steps.LockQueueStep) -> tuple[int, FoundKeys]:
-        if step.joins:
-            await self.join(step.claim, only_if_empty=False, limit_s=math.inf)
-        seq, queue = await self.read_queue(step.claim.name, math.inf)
-        return seq, FoundKeys(tuple(queue), more=False)
+    async def _list_queue(self, step: lock_steps.LockQueueStep) -> lock_steps.LockQueue:
+        writes, body = step.joining is not None, queue_transaction(step)
+        request_id = new_request_id() if writes else None
+        response = await self._send("POST", "/v1/kv", body, step.timeout_s, writes, request_id, self.queue_limit_s)
+        listed = response.objects("results")[-1]
+        is_complete = not (listed.get("more") or listed.get("forgotten"))
+        if is_complete:
+            contenders = lock_steps.contenders_among(step.name, map(key_info, listed["items"]))
+        else:
+            contenders = await self._nodes.call(partial(find_contenders, step.name, step.timeout_s), math.inf)
+        seq, revision = response.field("seq", int), response.field("revision", int)
+        has_joined = writes and response.field("succeeded", bool)
+        return lock_steps.LockQueue(
+            step.name, contenders, seq if writes else seq + 1, revision, has_joined, is_complete
+        )
 
     async def _renew(self, lease: int, timeout_s: float, limit_s: float) -> LeaseLeft:
         path = f"/v1/leases/{lease}/keep"
@@ -207,21 +215,3 @@ class HttpRequests(AsyncioLoop, RecipeRunner):
             return api.send(method, path, query, body, timeout_s, changes, since=since if request_id else None)
 
         return await self._nodes.call(self._resender.attempts(send), timeout_s if limit_s is None else limit_s)
-
-
-def _listed_queue(response: ApiResponse, name: str) -> list[KeyInfo]:
-    """Return the keys in the response to a transaction that lists the queue of the lock ``name``.
-
-    :raises CommandError: if the listing is incomplete.
-    """
-    listed = response.objects("results")[-1]
-    if listed.get("more"):
-        raise CommandError("overloaded", f"too many clients are waiting for the lock {name!r}: try again later")
-    return list(map(_key_info, listed["items"]))
-
-
-def _key_info(item: Mapping[str, Any]) -> KeyInfo:
-    key, value = item.get("key", item.get("key_b64")), item.get("value", "").encode()
-    return KeyInfo(
-        key, value, item["version"], item["revision"], item["create_revision"], item["writes"], item.get("lease", 0)
-    )

@@ -52,6 +52,7 @@ class LockProcess(LockedCommand):
         :raises click.exceptions.Exit: if a terminating signal has arrived before the command's start.
         """
         self._signalled = asyncio.Event()
+        self._requests.queue_limit_s = math.inf
         task = self._serve(self._lock_and_work(name, ttl_s, wait_s), self._signalled.set)
         try:
             outcome = task.result()
@@ -110,17 +111,17 @@ class LockProcess(LockedCommand):
         def may_have_expired() -> bool:
             return lease._schedule.stop_within_s(ended_s) is None
 
-        async def read() -> bool | None:
+        async def read() -> str | None:
             while True:  # a renewal either ends the doubt, or gives up the lease and so cancels this
                 with suppress(SubmissionError):
-                    return await self._requests.is_held(held, TIMEOUT_S, math.inf)
+                    return lock_recipes.why_lost(held, await self._requests.read_key(held.claim, TIMEOUT_S, math.inf))
                 if not may_have_expired():
                     return None
                 await asyncio.sleep(RETRY_DELAY_S)
 
-        is_held = await self._interruptibly(read(), lease)
-        if is_held is not None:
-            return "" if is_held else lock_recipes.key_deleted(held.claim)
+        reason = await self._interruptibly(read(), lease)
+        if reason is not None:
+            return reason
         return (lease.lost or f"lease {lease.id} may have expired") if may_have_expired() else ""
 
     async def _release(self, lease: Lease) -> None:
