@@ -73,8 +73,8 @@ class Screen:
         """Begin a vote."""
         self._pending.clear()
 
-    def check_text(self, dialect: str, sql: str, parameters: Sequence[object] | None) -> None:
-        """Check a statement before it runs.
+    def check_text(self, dialect: str, sql: str, parameters: Sequence[object] | None) -> bool:
+        """Check a statement before it runs, and return whether it writes.
 
         :raises ValueError: it writes a table that is not replicated.
         :raises Fault: it uses a volatile function.
@@ -89,6 +89,7 @@ class Screen:
             raise Fault(Kind.VOLATILE, f"the statement {excerpt!r} uses {statement.source}; {_ADVICE}")
         if statement.writes or statement.compared:
             self._pending[statement] = None
+        return bool(statement.writes)
 
     def check_schema(self, session: Session) -> None:
         """Raise ``Fault`` if a default or a trigger has made the vote's statements volatile.
