@@ -6,7 +6,7 @@ import pickle
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from txvbcast.client import LockNotFree, lock_recipes, recipes, steps
+from txvbcast.client import LockNotFree, aio, blocking, lock_recipes, recipes, steps
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.lock_steps import LockCheckStep, LockClaim, LockQueue, LockQueueStep
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
@@ -35,7 +35,7 @@ class LockCase(SynchronousTestCase):
     def waiter(self):
         """Return a lock, and its acquisition, which is waiting in the queue."""
         lock = self.lock()
-        acquiring = ensureDeferred(lock.acquire())
+        acquiring = lock.acquire()
         self.cluster.advance(0.2)
         self.assertNoResult(acquiring)
         return lock, acquiring
@@ -221,6 +221,25 @@ class AcquireTests(LockCase):
         acquiring.cancel()
         self.assertRaises(CancelledError, self.wait, acquiring)
         self.assertEqual((self.keys(), self.wait(lock.acquire(False))), ([holder.key], False))
+
+    def test_calls_return_deferreds_that_run_without_being_awaited(self):
+        lock, calls = self.lock(), []
+        for method in lock.acquire, lock.holder, lock.release, lock.holder:
+            calls.append(method())
+            self.assertIsInstance(calls[-1], Deferred)
+            self.cluster.advance(0.2)
+        acquired, holder, released, nobody = map(self.successResultOf, calls)
+        self.assertEqual((acquired, holder.key, released, nobody), (True, lock.key, True, None))
+
+    def test_release_that_is_not_awaited_follows_an_earlier_write(self):
+        lock = self.held()
+        fenced = self.client.txn([steps.when(lock.key, lease=lock.lease)], [steps.put("k", "")])
+        releasing = lock.release()
+        self.cluster.advance(0.2)
+        self.assertEqual((self.successResultOf(fenced).succeeded, self.successResultOf(releasing)), (True, True))
+
+    def test_every_client_module_has_the_error(self):
+        self.assertEqual({aio.LockNotFree, blocking.LockNotFree}, {LockNotFree})
 
     def test_invalid_arguments_are_rejected(self):
         lock = self.lock()

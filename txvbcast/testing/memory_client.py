@@ -147,6 +147,6 @@ class MemoryClient(Client):
     def _wall_s(self) -> float:
         return self._now_s()
 
-    def _new_lease(self, ttl: int, timeout_s: float, rm: str) -> Lease:
+    def _new_lease(self, ttl: float, timeout_s: float, rm: str) -> Lease:
         lease_id = self._process.network.random.randint(1, GENERATED_LEASE_ID_MAX)
         return _Lease(self, lease_id, check_ttl(ttl), timeout_s, rm)
