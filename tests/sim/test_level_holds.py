@@ -262,9 +262,9 @@ class BootstrapTests(HoldCase):
         self.assert_level(LEVEL)
         self.assertTrue(self.last_bootstrap().gap)
 
-    def test_operators_recovery_leaves_a_gap_despite_holds(self):
-        world = self.start(dict.fromkeys((1, 2, 3), HELD))
-        self.assert_level(HELD)
+    def replace_member_under(self, hold):
+        world = self.start(dict.fromkeys((1, 2, 3), hold))
+        self.assert_level(hold)
         world.crash(3)
         self.copy_disks()
         world.run(3.0)
@@ -274,6 +274,13 @@ class BootstrapTests(HoldCase):
         self.assertTrue(self.last_bootstrap().gap)
         world.change_disk(3, Disk(f"{NEW_DISK}second"))
         world.restart(3)
+
+    def test_operators_recovery_leaves_a_gap_despite_holds(self):
+        self.replace_member_under(HELD)
+        self.assert_level(LEVEL)  # the holds are now below the level
+
+    def test_operators_recovery_obeys_holds_at_the_level_of_gaps(self):
+        self.replace_member_under(GAP_LEVEL)
         self.assert_level(GAP_LEVEL)
 
 

@@ -47,7 +47,7 @@ UNFINISHED_NAME = "restoring"
 
 #: The highest format that this version reads. All formats have the same tables. Up to format 2, the log is never
 #: compacted.
-FORMAT = 18
+FORMAT = 19
 #: The format of a new database. Format 1 has no ``members`` entries, and is the only format that versions at feature
 #: level 1 can read.
 FORMAT_WITH_MEMBERS = 2

@@ -9,7 +9,7 @@ from txvbcast.wire.messages import LEVEL_MIN
 from txvbcast.wire.status import NodeStatus
 
 #: What a cluster lacks below each feature level above ``LEVEL_MIN``.
-FEATURES: Final[Mapping[int, tuple[str, ...]]] = {}
+FEATURES: Final[Mapping[int, tuple[str, ...]]] = {19: ("the comparison of what SQL managers would write on each node",)}
 
 
 def of_level_holds(status: NodeStatus) -> Iterator[Finding]:
