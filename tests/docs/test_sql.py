@@ -15,9 +15,10 @@ from tests.cluster.forked import ForkedCluster
 from tests.docs.pages import DOCS, EXAMPLES, PAGES, blocks, embedding_examples
 from tests.patience import WAIT_S
 from tests.polling import until
+from tests.sql.support import SOLD, SqlCase
 from tests.tiers import extended
 from txvbcast.config.file import load
-from txvbcast.testing import ManagerMistake
+from txvbcast.testing import ManagerMistake, MemoryCluster
 from txvbcast.wire.status import WAITING_NAME
 
 
@@ -27,6 +28,30 @@ class ConfigurationTests(unittest.SynchronousTestCase):
         lists = re.findall(r"(?m)^ *resource_managers:.*\n(?:[ -].*\n)*", manual)
         self.assertTrue(lists)
         self.assertEqual([each for each in lists if "plugin: kv" not in each], [])
+
+
+class QueryExampleTests(SqlCase, unittest.TestCase):
+    dialect = "sqlite"
+
+    def readable(self, page, name):
+        """Run a topic's first example, and then the one that imports it in its first line and defines ``name``."""
+        text = "".join((DOCS / folder / page).read_text() for folder in ("development", "reference"))
+        first, *others = blocks(text, "python")
+        namespace = {"__name__": "example"}
+        exec(first + next(each for each in others if name in each).partition("\n")[2], namespace)
+        return namespace[name]
+
+    def test_accounts_answer_in_a_memory_cluster(self):
+        accounts = self.readable("resource-managers.md", "ReadableAccounts")
+        cluster = MemoryCluster(lambda: accounts("accounts", ":memory:"))
+        for node in (1, 2, 3):
+            self.addCleanup(cluster.manager(node).database.close)
+        cluster.submit(b"ann 10")
+        self.assertEqual(cluster.query(b"ann", node=3), b"10")
+
+    async def test_seats_answer(self):
+        manager = await self.start(self.seats(SOLD), self.readable("sql.md", "ReadableSeats"))
+        self.assertEqual([await manager.txvbcast_query(seat) for seat in (b"a1", b"a2")], [b"old", b""])
 
 
 @extended

@@ -9,7 +9,7 @@ from zope.interface import implementer
 
 from tests.node.database import Database, Table
 from txvbcast.errors import Aborted, NoQuorum, Overloaded, Veto, Vetoed
-from txvbcast.interfaces import IQueryableResourceManager, IQueryableSqlManager
+from txvbcast.interfaces import IQueryableResourceManager, IQueryableSqlManager, ISlicedResourceManager
 from txvbcast.node import queries
 from txvbcast.testing import MemoryCluster
 
@@ -40,6 +40,30 @@ class Unreadable:
 @implementer(IQueryableResourceManager)
 class Readable(Unreadable):
     pass
+
+
+@implementer(ISlicedResourceManager)
+class Sliced(Readable):
+    """Appends each payload twice, and takes slices in between while ``is_held``."""
+
+    is_held = False
+
+    def commit_in_slices(self, run):
+        self._before = list(self.rows)
+        self.rows += run.payloads
+        while self.is_held:
+            yield
+        self.rows += run.payloads
+        return [b""] * len(run)
+
+    def suspend(self, seq):
+        self.rows, self._hidden = self._before, self.rows
+
+    def resume(self):
+        self.rows = self._hidden
+
+    def defer_notifications(self): ...
+    def publish(self): ...
 
 
 @implementer(IQueryableResourceManager)
@@ -111,6 +135,17 @@ class PlainManagerTests(QueryCase):
         self.patch(self.driver(3), "_check_admission", lambda: None)
         self.cluster.partition(3)
         self.assertRaises(NoQuorum, self.cluster.query, b"", "local", node=3)
+
+    def test_partly_applied_entry_is_hidden_or_awaited(self) -> None:
+        self.cluster = MemoryCluster(Sliced)
+        self.cluster.manager(3).is_held = True
+        self.cluster.submit(b"a")
+        query = self.begin(3)
+        self.cluster.advance(0.1)
+        self.assertEqual(self.cluster.query(b"", "local", node=3), b"")
+        self.assertNoResult(query)
+        self.cluster.manager(3).is_held = False
+        self.assertEqual(self.cluster.wait(query), b"a a")
 
     def test_method_without_the_interface_is_not_called(self) -> None:
         error = self.assertRaises(ValueError, MemoryCluster(Unreadable).query, b"")
@@ -246,7 +281,8 @@ class DatabaseManagerTests(QueryCase):
         self.cluster.advance(1)
         self.failureResultOf(self.begin(3, b"", False), NoQuorum)
         self.database.release()
-        self.assertEqual(self.cluster.recover() or self.cluster.query(b"", node=3), b"a b")
+        self.cluster.recover()
+        self.assertEqual(self.cluster.query(b"", node=3), b"a b")
 
     def test_database_ahead_of_the_log_is_not_read_without_a_quorum(self) -> None:
         self.cluster.crash(3)
