@@ -186,7 +186,7 @@ class QueryPool:
         _fail({each: NoQuorum(NODE_STOPPED) for each in self._take_queue() + self._abandon_all()})
         if not self._lanes:
             return
-        closed: Deferred[object] = Deferred()  # a timeout of a worker's own Deferred would skip the call
+        closed: Deferred[Any] = Deferred()  # a timeout of a worker's own Deferred would skip the call
         DeferredList([lane.worker.stop(lane.connection.close) for lane in self._lanes]).chainDeferred(closed)
         with suppress(TimeoutError):
             await closed.addTimeout(STOP_S, self._reactor)
