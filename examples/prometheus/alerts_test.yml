@@ -46,6 +46,18 @@ tests:
               action: 'run vbcast status or vbcast events to identify the nodes; see docs/operations/repair.md'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="votes_differ"}', values: '0 0 1x30'}
+      - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.2:8422",kind="votes_differ"}', values: '0x32'}
+    alert_rule_test:
+      - alertname: TxvbcastVotesDiffer
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: 'critical', job: 'txvbcast', instance: '192.0.2.1:8412', kind: 'votes_differ'}
+            exp_annotations:
+              summary: '192.0.2.1:8412 aborted a transaction for which two databases would write different values'
+              action: 'run vbcast events on that node; see docs/reference/sql.md#compared-writes'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}
     alert_rule_test:
       - alertname: TxvbcastLogDiverged

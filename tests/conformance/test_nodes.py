@@ -21,14 +21,14 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: The requirements that are new or stricter since the last release. Each needs an upgrade step in the changelog.
-STRICTER: set[str] = set()
+STRICTER: set[str] = {"VOTE-22"}
 #: The cases of new requirements that the last release fails.
 FAILED_BY_LAST_RELEASE: set[str] = {
     "test_node_with_an_empty_log_rejects_a_peer_below_level_18",
     "test_old_log_rises_only_to_a_members_hold_and_takes_no_transaction_there",
 }
 #: The cases that need a higher feature level than that of the last release.
-SKIPPED_BY_LAST_RELEASE: set[str] = set()
+SKIPPED_BY_LAST_RELEASE: set[str] = {"test_decision_omits_a_transaction_with_different_writes_on_one_basis"}
 
 _STRICT_NODE = Path(__file__).with_name("strict_node.py")
 

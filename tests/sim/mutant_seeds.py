@@ -21,6 +21,7 @@ from tests.sim.instance_mutants import INSTANCE_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
 from tests.sim.request_id_mutants import REQUEST_ID_PROFILES
 from tests.sim.revert_mutants import REVERT_PROFILES
+from tests.sim.write_mutants import WRITE_PROFILES
 from tests.simulation import campaign
 from txvbcast.sim.base.violations import Violation
 
@@ -28,7 +29,7 @@ COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
-PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | REQUEST_ID_PROFILES
+PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | REQUEST_ID_PROFILES | WRITE_PROFILES
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -72,6 +73,7 @@ MAIN = (
     *(name for name, each in MUTANTS.items() if each.profile in REQUEST_ID_PROFILES),
     *(name for name, each in MUTANTS.items() if each.profile in INSTANCE_PROFILES),
     *(name for name, each in MUTANTS.items() if each.profile in GROUP_PROFILES),
+    *(name for name, each in MUTANTS.items() if each.profile in WRITE_PROFILES),
     # the apply stage
     "dispatched_counts_as_applied",
     "database_is_not_restored",

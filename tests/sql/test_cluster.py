@@ -1,6 +1,7 @@
 """Three embedded nodes, of which one has a faulty database or all have a faulty payload."""
 
 from pathlib import Path
+from uuid import uuid4
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredList, gatherResults
@@ -132,6 +133,36 @@ class Cluster(ClusterCase):
             self.assertEqual([node.status()["databases"][0]["outage"] for node in self.nodes], [None] * 3)
         await self.send(1, statements(SOLD))
         await self.assert_converges(1)
+
+
+class Codes(Seats):
+    """Gives the owner ``random`` a random name."""
+
+    def apply(self, cursor, payload):
+        return super().apply(cursor, payload.replace(b"random", uuid4().hex[:10].encode()))
+
+
+class GroupedCodes(Codes):
+    group_commit = True
+
+
+@for_dialects(globals(), "sqlite", "postgresql")
+@extended
+class DifferingVotes(ClusterCase):
+    async def check_only_random_values_are_refused(self, kind):
+        await self.form([self.seats() for _ in range(3)], kind)
+        for node_id in 1, 2, 3:
+            sendings = [self.send(node_id, b"r%d random" % number) for number in range(4)]
+            for sending in sendings:
+                await self.assert_fails(sending, "seats would write different values on nodes", error=Aborted)
+        await gatherResults([self.send(1 + number % 3, b"r%d ann" % number) for number in range(12)])
+        await self.assert_converges(12)
+
+    async def test_random_value_is_refused(self):
+        await self.check_only_random_values_are_refused(Codes)
+
+    async def test_random_value_is_refused_with_group_commit(self):
+        await self.check_only_random_values_are_refused(GroupedCodes)
 
 
 @for_dialects(globals())

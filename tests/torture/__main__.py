@@ -23,7 +23,7 @@ from tests.torture.banks import SQL_BANK, SUBJECTS
 from tests.torture.cluster import Cluster, log, new_cluster
 from tests.torture.faults import STARTING_EMPTY, Fault, faults_for
 from tests.torture.schema_changes import SCHEMA_CHANGES
-from tests.torture.sql_bank import GROUP_COMMIT
+from tests.torture.sql_bank import GROUP_COMMIT, MIXED
 from tests.torture.target import BUSY_ACCOUNTS, Target
 from tests.torture.transfers import Transfer, Transfers
 
@@ -75,6 +75,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", action="append", metavar="FAULT", help="inject only the faults with these names")
     parser.add_argument("--schema-changes", action="store_true", help="end with the schema changes of an SqlManager")
     parser.add_argument("--group-commit", action="store_true", help="give the SqlManager bank group commit")
+    parser.add_argument("--mixed", action="store_true", help="with --group-commit, only on the nodes with an odd ID")
     return parser.parse_args()
 
 
@@ -84,8 +85,10 @@ def main() -> None:
     basic, every = faults_for(bank, dialect)
     if (arguments.schema_changes or arguments.group_commit) and bank is not SQL_BANK:
         sys.exit("--schema-changes and --group-commit need the SqlManager bank; choose sqlite, postgresql or mariadb")
+    if arguments.mixed and not arguments.group_commit:
+        sys.exit("--mixed needs --group-commit")
     if arguments.group_commit:
-        os.environ[GROUP_COMMIT] = "1"
+        os.environ[GROUP_COMMIT] = MIXED if arguments.mixed else "1"
     if arguments.only:
         if unknown := set(arguments.only) - set(every):
             sys.exit(f"unknown faults {sorted(unknown)}; choose from {sorted(every)}")

@@ -11,9 +11,10 @@ from tests.torture.banks import EXAMPLE_BANK, OPENING_BALANCE, Bank
 from tests.torture.cluster import Cluster, log, run_vbcast
 from tests.torture.transfers import COMMITTED, UNKNOWN, Transfer
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.events import LOG_LINES
 
-#: Log text that indicates a bug.
-_BUG = re.compile("Traceback|Unhandled error|#critical|#error")
+#: Log text that indicates a bug. The bank is correct, so no fault may make its votes differ.
+_BUG = re.compile(f"Traceback|Unhandled error|#critical|#error|{LOG_LINES['votes_differ'].summary}")
 #: The report of the exception that the bank raises on purpose, in a vote or in a commit.
 _PLANTED = re.compile(r"(failed to vote|raised an exception in the commit)(?s:.*)\n\t\S+\.PlantedError: .*\s*$")
 

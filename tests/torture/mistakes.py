@@ -10,7 +10,7 @@ from examples.postgres_bank.sandbox.cluster import Node
 from examples.postgres_bank.sandbox.waiting import wait_until
 from tests.sql.endless import running_endless
 from tests.torture.banks import OPENING_BALANCE
-from tests.torture.sql_bank import ENDLESS_VOTE, GROUP_COMMIT, Variant
+from tests.torture.sql_bank import ENDLESS_VOTE, GROUP_COMMIT, MIXED, Variant
 from tests.torture.target import BUSY_ACCOUNTS, Target
 from tests.torture.transfers import ABORTED, COMMITTED, CRASHED, FAILED, submit
 
@@ -48,7 +48,8 @@ def contend_for_hot_rows(target: Target) -> None:
     moves = [
         (nodes[k % len(nodes)], 1 + k % HOT_ACCOUNTS, 1 + (k + 3) % HOT_ACCOUNTS, 1) for k in range(HOT_SUBMITTERS)
     ]
-    transfers = target.load.race(moves, Variant.CORRECT if GROUP_COMMIT in os.environ else Variant.NO_KEYS, PATIENT_S)
+    are_all_grouped = os.environ.get(GROUP_COMMIT, MIXED) != MIXED
+    transfers = target.load.race(moves, Variant.CORRECT if are_all_grouped else Variant.NO_KEYS, PATIENT_S)
     lost = [each for each in transfers if each.outcome != COMMITTED and b"have only" not in each.result]
     assert not lost, f"transfers failed without an overdraft: {lost[:5]}"
 

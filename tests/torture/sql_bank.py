@@ -18,6 +18,8 @@ BALLAST = b"ballast"
 ENDLESS_VOTE = b"endless"
 #: The environment variable that turns group commit on in the nodes that a torture starts.
 GROUP_COMMIT = "TORTURE_GROUP_COMMIT"
+#: With this value, it does so only in those with an odd ID. A node's group ID has the same parity.
+MIXED = "mixed"
 
 
 class Variant(StrEnum):
@@ -47,7 +49,7 @@ class SqlBank(SqlManager):
 
     plugin = "sql-bank"
     tables = ("accounts", "transfers", "ballast")
-    group_commit = GROUP_COMMIT in os.environ
+    group_commit = GROUP_COMMIT in os.environ and (os.environ[GROUP_COMMIT] != MIXED or os.getgid() % 2 == 1)
 
     def keys(self, payload: bytes) -> list[int]:
         words = payload.decode().split()

@@ -96,6 +96,7 @@ LATER_FIELDS = {
     "Submit.with_reads",
     "Vote.attempts",
     "Vote.confirmed",
+    "Vote.writes",
     "Welcome.applied",
     "Withdraw.retry",
 }

@@ -8,6 +8,7 @@ from txvbcast.conformance.steps import begin_absence, relink, switch_off
 from txvbcast.wire import client_messages
 from txvbcast.wire.client_messages import Failed, FailureKind, Value
 from txvbcast.wire.kv import put_payload
+from txvbcast.wire.levels import COMPARED_VOTES_LEVEL
 from txvbcast.wire.messages import (
     AskAttempts,
     AskFlight,
@@ -30,6 +31,7 @@ from txvbcast.wire.messages import (
     Suspect,
     Vote,
     Withdraw,
+    Writes,
 )
 
 
@@ -171,6 +173,20 @@ class CoordinatorTests(ConformanceCase):
         other.sync()
         master.send(Vote(flight.id))
         master.expect(Decide, flight=flight.id, accepted=(1,))
+
+    @checks("VOTE-22")
+    def test_decision_omits_a_transaction_with_different_writes_on_one_basis(self) -> None:
+        cluster = self.start_follower()
+        if cluster.level < COMPARED_VOTES_LEVEL:
+            self.skipTest(f"the node does not support feature level {COMPARED_VOTES_LEVEL}")
+        master, other = cluster.master, cluster[2]
+        switch_off(cluster, "votes")
+
+        request = cluster.client().submit(*(put_payload(key, b"value") for key in "abcd"), mode=Mode.TWO_PHASE)
+        flight = master.expect(Propose, flight__items=request.payloads).flight
+        master.send(Vote(flight.id, writes=tuple(Writes(index, 7, 1) for index in range(4))))
+        other.send(Vote(flight.id, writes=(Writes(0, 7, 1), Writes(1, 7, 2), Writes(2, 8, 2))))
+        master.expect(Decide, flight=flight.id, accepted=(0, 2, 3))
 
     @checks("VOTE-9", "VOTE-12")
     def test_rejected_or_expired_flight_is_withdrawn_and_aborted(self) -> None:

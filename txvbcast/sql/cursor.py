@@ -8,6 +8,7 @@ from typing import Any, Final
 from txvbcast.sql.batch import Batch
 from txvbcast.sql.screen import Screen
 from txvbcast.sql.session import NotBatchable, Session
+from txvbcast.sql.write_sums import WriteLog
 
 #: The start of a statement that cannot end the transaction, after any parentheses and plain comments.
 _ALLOWED: Final = re.compile(
@@ -42,6 +43,7 @@ class Cursor:
         self._rowcount: int | Callable[[], int] = -1
         self._rows: Iterator[tuple[Any, ...]] = iter(())
         self._error: Exception | None = None
+        self._writes = WriteLog()
 
     def execute(self, sql: str, parameters: Sequence[object] | None = None) -> Cursor:
         """Run one statement that reads or writes rows, and return this cursor.
@@ -59,8 +61,8 @@ class Cursor:
                 )
             if parameters is not None and not isinstance(parameters, tuple | list):
                 raise TypeError(f"the parameters are a {type(parameters).__name__}; pass a tuple or a list")
-            if self._screen is not None:
-                self._screen.check_text(self._session.dialect, sql, parameters)
+            if self._screen is not None and self._screen.check_text(self._session.dialect, sql, parameters):
+                self._writes.add(sql, parameters)
             reply = (self._batch or self._session).execute(sql, parameters)
         except Exception as error:
             self._error = error
@@ -110,6 +112,11 @@ class Cursor:
 
 def _unknown_total() -> int:
     raise NotBatchable  # a batch reports only its last statement
+
+
+def writes_of(cursor: Cursor) -> WriteLog:
+    """Return the writes that a vote has run through a cursor."""
+    return cursor._writes
 
 
 def invalidate(cursor: Cursor, reason: str = "the cursor was used after apply() had returned") -> Exception | None:

@@ -32,6 +32,13 @@ WRONG = (
         new="elif len(core.waiting) <= 1:",
     ),
     WrongNode(
+        name="compares_writes_on_different_bases",
+        case="test_decision_omits_a_transaction_with_different_writes_on_one_basis",
+        module="txvbcast.core.transactions.compared_writes",
+        old="(each.index, each.basis)",
+        new="(each.index, 0)",
+    ),
+    WrongNode(
         name="reports_3pc_like_2pc",
         case="test_only_a_3pc_result_waits_until_every_normal_member_has_the_entry",
         module="txvbcast.core.transactions.coordinator",

@@ -96,6 +96,7 @@ class BookingCheck(SimObserver):
     :ivar on_vote: called with a node's ID when its copy of a manager is asked for a seat.
     :ivar on_result: called with a node's ID when a caller has the response to a direct call of that node.
     :ivar early_commits: the number of transactions that copies have committed in an earlier one's group.
+    :ivar careless: the buyers for whom a node has reported a value of its own among its writes.
     :ivar has_rival_queues: whether the managers have group commit, and refuse a reserved seat only temporarily.
     """
 
@@ -106,6 +107,7 @@ class BookingCheck(SimObserver):
         self.on_result: Callable[[int, BookingRequest, BookingAttempt], None] = lambda node_id, request, attempt: None
         self.early_commits = 0
         self.has_rival_queues = False
+        self.careless: set[int] = set()
         self._ages = ages
         self._returned_late: set[int] = set()
 
@@ -161,6 +163,9 @@ class BookingCheck(SimObserver):
                 self._returned_late.add(request.buyer)
                 return
             self._fail("invariant 52: a request was aborted because its own attempt has the seat", request)
+        elif "would write different values" in last.answer.reason and not isinstance(last.answer, Vetoed):
+            if request.buyer not in self.careless:
+                self._fail("invariant 52: a request was aborted for its writes, although they are correct", request)
         elif not any(cause in last.answer.reason for cause in _CAUSES_OF_ABORTS):
             self._fail("invariant 52: a request was aborted without a veto or a timeout", request)
         elif isinstance(last.answer, Vetoed) and _CAUSES_OF_ABORTS[0] not in last.answer.reason:

@@ -97,13 +97,17 @@ class Instance(SimLoopClient):
 
 
 class ManagerCopies(SimObserver):
-    """Gives every node except the witnesses its copies of the managers."""
+    """Gives every node except the witnesses its copies of the managers.
+
+    :ivar on_manager: called with each new manager of a node, before the node sees it.
+    """
 
     def __init__(self, options: BookingOptions, random: Random, check: BookingCheck, links: ClientLinks) -> None:
         self._options = options
         self._random = random
         self._check = check
         self._links = links
+        self.on_manager: Callable[[object], None] = lambda manager: None
         self._reserves_late = random.random() < 0.5
         self._numbers = itertools.count(FIRST_INSTANCE)
         self._instances: dict[int, Instance] = {}  # by home
@@ -115,6 +119,12 @@ class ManagerCopies(SimObserver):
         world.dedup_limits = self._options.dedup_limits
 
     def _make_managers(self) -> list[Any]:
+        managers = self._new_managers()
+        for manager in managers:
+            self.on_manager(manager)
+        return managers
+
+    def _new_managers(self) -> list[Any]:
         options = self._options
         if options.group_commit:
             return [GroupedBookings(name, self._check, self._random) for name in (PAYMENTS, SEATS)]

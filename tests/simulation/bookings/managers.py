@@ -30,6 +30,7 @@ class BookingManager(SimManager):
     """
 
     retried_seats = RETRIED_SEATS
+    txvbcast_write_sums: Callable[[Tx], tuple[int, int] | None] | None = None
 
     def __init__(self, name: str, check: BookingCheck) -> None:
         self.name = name

@@ -32,6 +32,7 @@ class BookingOptions:
     :ivar payment_rate: the number of payments per second. They never conflict, and fill the deduplication table.
     :ivar group_commit: whether the managers of :mod:`~tests.simulation.bookings.groups` replace those in the process.
     :ivar external_payments: whether :mod:`~tests.simulation.bookings.payments` has the manager for payments.
+    :ivar reports_writes: whether sellers in the process report :mod:`~tests.simulation.bookings.writes` in their votes.
     """
 
     hosting: Hosting = Hosting.IN_PROCESS
@@ -48,6 +49,7 @@ class BookingOptions:
     dedup_fingerprints: int = DEDUP_LIMITS.fingerprints
     group_commit: bool = False
     external_payments: bool = False
+    reports_writes: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> BookingOptions:
@@ -60,6 +62,7 @@ class BookingOptions:
             work_bytes=random.choice([1, 1, 1, 1, 1000, WORK_BYTES]),
             keep_bytes=random.choice([3000, KEEP_BYTES, KEEP_BYTES]),
             external_payments=Random(hash(random.getstate()[1])).random() < 0.4,  # leaves the other draws as they are
+            reports_writes=Random(hash(random.getstate()[1]) + 1).random() < 0.5,
         )
         if random.random() < 0.5:
             return options

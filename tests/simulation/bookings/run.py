@@ -11,6 +11,7 @@ from tests.simulation.bookings.forwards import OwnResults, Pauses
 from tests.simulation.bookings.history import BookingRequest
 from tests.simulation.bookings.options import BookingOptions, Hosting
 from tests.simulation.bookings.payments import PaymentInstances
+from tests.simulation.bookings.writes import ReportedWrites
 from tests.simulation.faults.injection import FaultInjector
 from txvbcast.builtin.external.grace import GRACE_S
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
@@ -35,6 +36,10 @@ class BookingRun:
         self.observers: tuple[SimObserver, ...] = (ages, self.check, self._links, self._copies, self._callers)
         self._payments = PaymentInstances(options.seat_vote_s, Random(f"payments {seed}"), self.check, self._links)
         self.observers += (self._payments,)
+        self._writes = ReportedWrites(Random(f"booking writes {seed}"), self.check)
+        if options.reports_writes:
+            self._copies.on_manager = self._writes.attach
+            self.observers += (self._writes,)
         if options.group_commit:
             self.check.has_rival_queues = True
             self.check.on_result = self.own_results.on_result
@@ -49,6 +54,7 @@ class BookingRun:
         if self._options.external_payments:
             self._payments.begin()
         contests.run(until_s)
+        self._writes.is_careless = False
         self._callers.stop()
         self._payments.stop()
         self._links.stop_faults()

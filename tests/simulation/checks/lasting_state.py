@@ -74,6 +74,7 @@ _REASONS: Final = {
         CorruptionCheck._hashed DatabaseChecksums.results DatabaseChecksums.tables DatabaseResults DatabaseScans._names
         FormerDisks.awaited CorruptionCheck._repeated_for AbsenceEnds._reported CorruptionCheck.on_demand
         CorruptionCheck._plain_hashed CorruptionCheck._plain_due_since_s PlainChecksums PlainResults CoreTimers._timers
+        WriteComparison.reported_s
     """,
     "It is a measurement, a statistic, or a record of the past with a limit of its own.": """
         Absence AbsenceHistory.completed Absences._finished Counters EventLevels EventLog._events Health.measured
@@ -87,11 +88,11 @@ LASTING: Final = frozenset(name for names in _REASONS.values() for name in names
 #: The fields that an idle node keeps until it stores or applies further writes. The check then sends some.
 UNTIL_NEXT_WRITES: Final = frozenset({"DedupTable._refused", "KeyHistory._garbage", "MemoryStore._records"})
 
-#: The functions of the timers that run as long as the node does. It has at most one of each.
+#: The functions of the timers that run as long as the node does, or for minutes. It has at most one of each.
 PERIODIC: Final = frozenset(
     """
     CorruptionCheck._on_due DatabaseMonitor._poll DiskMonitor._on_tick Lessor._poll SlownessMonitor._on_tick
-    SnapshotMonitor._poll Ticker._fire
+    SnapshotMonitor._poll Ticker._fire CorruptionCheck._on_suspicion_due
     """.split()  # noqa: SIM905
 )
 

@@ -1,0 +1,107 @@
+"""Checksum what a vote's run of ``apply`` would write, so that the coordinator can compare the nodes' runs.
+
+A correct manager must never be refused. The checksums therefore ignore every order, and a value counts by its meaning,
+not its type, because a column's type changes on one database after another.
+A version that changes the form of any value must also change every basis, or it would refuse the votes of older ones.
+"""
+
+import datetime
+from collections.abc import Iterable
+from decimal import Decimal
+from hashlib import sha256
+from typing import Final
+from uuid import UUID
+
+from zlib_ng.zlib_ng import crc32
+
+#: The checksums of a run's basis and of its parameters; see :class:`~txvbcast.wire.messages.Writes`.
+type WriteSums = tuple[int, int]
+
+_MASK: Final = (1 << 63) - 1
+_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+#: A larger number counts only by its magnitude, because a short exponent could stand for gigabytes of digits.
+_DIGITS_MAX: Final = 400
+_NUMBER_MAX: Final = 10**_DIGITS_MAX
+#: The contents of lists that are nested deeper do not count. A list may even contain itself.
+_DEPTH_MAX: Final = 8
+
+
+class WriteLog:
+    """The writing statements of one run of ``apply``, as two sums.
+
+    Each term is the square of a CRC. The sums of plain CRCs would often be equal for similar values.
+
+    :ivar statements: the sum over their texts, plus one for each parameter without a stable form. It is 0 if there are
+        none.
+    :ivar parameters: the sum over all other parameters.
+    """
+
+    __slots__ = ("parameters", "statements")
+
+    def __init__(self) -> None:
+        self.statements = self.parameters = 0
+
+    def add(self, sql: str, parameters: Iterable[object] | None) -> None:
+        """Record a statement that writes."""
+        self.statements += crc32(_encode(sql), 1) ** 2 + 1
+        self._add_values(parameters or (), _DEPTH_MAX)
+
+    def _add_values(self, values: Iterable[object], depth: int) -> None:
+        for value in values:
+            if (form := _form_of(value)) is not None:
+                self.parameters += crc32(form, 1) ** 2
+            elif depth and isinstance(value, list | tuple | set | frozenset):
+                self._add_values(value, depth - 1)
+            else:
+                self.statements += 1
+
+
+class Basis:
+    """The rows that an open database transaction shows: a position, and the payloads that have run in it since."""
+
+    def __init__(self, seq: int, index: int) -> None:
+        self._hash = sha256(b"%d.%d " % (seq, index))
+
+    def advance(self, payload: bytes, writes: WriteLog) -> WriteSums | None:
+        """Record the successful run of a payload, and return its checksums, or None if it has written nothing."""
+        self._hash.update(b"%d " % len(payload))
+        self._hash.update(payload)
+        if not writes.statements:
+            return None
+        basis = self._hash.copy()
+        basis.update(b"%d" % writes.statements)
+        return int.from_bytes(basis.digest()[:8]) >> 1, writes.parameters & _MASK
+
+
+def _encode(text: str) -> bytes:
+    return str.encode(text, "utf-8", "surrogatepass")
+
+
+def _form_of(value: object) -> bytes | None:
+    """Return bytes that stand for a value in every process, or None if it has no such form."""
+    if isinstance(value, str):
+        return _encode(value)
+    if isinstance(value, int):
+        return b"%d" % value if -_NUMBER_MAX < value < _NUMBER_MAX else b"inf" if value > 0 else b"-inf"
+    if value is None:
+        return b"\0null"
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, float):
+        return _form_of(int(value)) if float.is_integer(value) else float.__repr__(value).encode()
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            return b"nan" if value.is_nan() else _form_of(float(value))
+        is_whole = value.adjusted() < _DIGITS_MAX and value == value.to_integral_value()
+        return _form_of(int(value) if is_whole else float(value))
+    if isinstance(value, bytearray | memoryview):
+        return bytes(value)
+    if isinstance(value, datetime.datetime) and value.utcoffset() is not None:
+        value = datetime.datetime.__sub__(value, _EPOCH)  # the name and offset of its zone do not count
+    for kind in datetime.datetime, datetime.date, datetime.time:
+        if isinstance(value, kind):
+            return kind.isoformat(value).replace("T", " ").encode()  # type: ignore[arg-type]
+    for other in datetime.timedelta, UUID:
+        if isinstance(value, other):
+            return other.__str__(value).encode()
+    return None
