@@ -100,7 +100,7 @@ class Sweeps:
                 async with lock:
                     pass
 
-        await self._sweep_locks(hold)
+        await self._sweep_locks(hold, hold)
 
     async def acquire(self) -> None:
         """The same holds without a block, if the program calls ``release`` after an exception."""
@@ -110,17 +110,24 @@ class Sweeps:
                 await lock.acquire()
             await lock.release()
 
-        await self._sweep_locks(hold, lambda lock: lock.release())
+        async def hold_again(lock: Any) -> None:
+            """A call of the Twisted client keeps running if its caller is interrupted, so wait for its end."""
+            for _ in range(1000):
+                await lock.release()
+                with suppress(RuntimeError):
+                    return await hold(lock)
+                await self._read()
+            raise AssertionError("the object stays in use")
 
-    async def _sweep_locks(self, hold: Callable[[Any], Awaitable[None]], clean_up: Any = None) -> None:
+        await self._sweep_locks(hold, hold_again)
+
+    async def _sweep_locks(self, hold: Callable[[Any], Any], hold_again: Callable[[Any], Any]) -> None:
         prefix = f"{self._prefix}locks/"
         for number in self._sweep:
             lock = self._client.lock(f"{prefix}{number}", ttl=3, timeout=WAIT_S, wait=0)
             await self._interrupted(lambda lock=lock: hold(lock))
             await self._check_next_calls()
-            if clean_up is not None:
-                await clean_up(lock)
-            await hold(lock)
+            await hold_again(lock)
         while keys := await self._client.items(prefix, timeout=WAIT_S):
             await anext(self._client.watch(prefix, since=keys.applied + 1))
 
