@@ -1,15 +1,18 @@
 """The mutants of request IDs. Importing this module registers them with those of ``mutants.py``."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import attrs
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from tests.sim.mutants import SNAPSHOTS, bookings, mutant, replaced
 from txvbcast.core.base import journal
 from txvbcast.core.transactions import coordinator
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.dedup_forecast import DedupForecast
-from txvbcast.wire.messages import LEVEL
+from txvbcast.wire.messages import Flight, Label
 
 FINGERPRINTS, GROUPS, LABELS = "few sessions and many fingerprints", "groups with few sessions", "many labels"
 
@@ -42,7 +45,11 @@ def numbered_id_leaves_no_fingerprint() -> Iterator[None]:
 @mutant(53, 57, profile=FINGERPRINTS)
 def chosen_id_is_proposed_as_generated() -> Iterator[None]:
     """A coordinator never marks the IDs that a caller has chosen."""
-    with replaced(coordinator, "NUMBERED_FINGERPRINTS_LEVEL", LEVEL + 1):
+
+    def unmarked(labels: tuple[Label, ...], **fields: Any) -> Flight:
+        return Flight(labels=tuple(replace(label, chosen=UNSET) for label in labels), **fields)
+
+    with replaced(coordinator, "Flight", unmarked):
         yield
 
 

@@ -27,6 +27,7 @@ EXEMPT = {
         core.base.gaps BLIND_GAP
         core.base.hash_chain NO_HASH
         core.base.journal BOOTSTRAP_SEQ INCARNATION_BITS LABEL_BYTES
+        core.base.level_rules HOLD_MIN
         core.node_states.vm_changes IDS_PER_START ID_RANGES STARTS_PER_DISK
         core.terms.master_term ALL_MEMBERS
         core.transactions.coordinator NONCE_MAX

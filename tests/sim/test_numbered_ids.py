@@ -7,12 +7,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.simulation.machines.loop_client import SimLoopClient
 from tests.simulation.world import World
-from txvbcast.core.transactions import coordinator
 from txvbcast.errors import Committed, Settlement
 from txvbcast.node.managers.dedup import DedupLimits
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.observer import SimObserver
-from txvbcast.wire.messages import LEVEL, Mode
+from txvbcast.wire.messages import Mode
 
 
 class FewSessions(SimObserver):
@@ -60,9 +59,3 @@ class NumberedIdTests(SynchronousTestCase):
         self.forget_sessions()
         settling = Deferred.fromCoroutine(client.settle(f"{client.session}#1", 0, 5.0))
         self.assertEqual(self.wait(settling).code, "session-forgotten")
-
-    def test_no_label_has_the_mark_beside_older_nodes(self):
-        self.patch(coordinator, "NUMBERED_FINGERPRINTS_LEVEL", LEVEL + 1)
-        self.start()
-        marks = [self.is_marked(self.pay(2, f"invoice#{number}", mode)) for number, mode in enumerate(Mode, 1)]
-        self.assertEqual(marks, [False] * 3)
