@@ -210,6 +210,15 @@ def _only(document: Mapping[str, Any], *fields: str) -> dict[str, Any]:
     return {field: document[field] for field in fields if field in document}
 
 
+#: The features that :func:`read_contents` examines by submitting a request, each with its key in the result.
+SUBMITTED: Final = {
+    "settlements": "settled request",
+    "fingerprints": "forgotten requests",
+    "numbered IDs": "numbered requests",
+    "forgotten runs": "forgotten run",
+}
+
+
 def read_contents(ports: Ports, node_id: int, features: Collection[str], logins: Mapping[str, str]) -> dict[str, Any]:
     """Return the data of a node that must survive a restart, a bootstrap and a restore.
 

@@ -27,6 +27,7 @@ from tests.stored.contents import (
     DIRECTORY_MARK,
     NODES,
     STAGES,
+    SUBMITTED,
     Ports,
     add_sql_manager,
     all_logins,
@@ -241,8 +242,16 @@ class StoredCase(unittest.TestCase):
         self.assertEqual([entry.first - 1 for entry in added], [self.last_seq, *(e.seq for e in added)][:-1])
         return [entry.members for entry in added if entry.members is not UNSET]
 
-    def assert_contents(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:
-        """Compare the contents of these nodes. Each password is tried only once, because hashing it is slow."""
+    def assert_contents(
+        self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES, submits: bool = True
+    ) -> None:
+        """Compare the contents of these nodes. Each password is tried only once, because hashing it is slow.
+
+        :param submits: whether to include the contents that only a submission reveals.
+        """
+        left_out = {} if submits else SUBMITTED
+        features = [each for each in self.fixture.features if each not in left_out]
+        expected = {key: value for key, value in expected.items() if key not in left_out.values()}
         logins = all_logins(self.fixture.tokens)
         passwords = {stage: logins.pop(f"password {stage}") for stage in STAGES}
         if "users" in self.fixture.features:
@@ -250,7 +259,7 @@ class StoredCase(unittest.TestCase):
                 self.assertEqual(self.ports.request(node_id, f"/v1/kv/app/{stage}/text", login=login)[0], 200)
             expected = {**expected, "access": {name: expected["access"][name] for name in logins}}
         for node_id in node_ids:
-            found = read_contents(self.ports, node_id, self.fixture.features, logins)
+            found = read_contents(self.ports, node_id, features, logins)
             self.assertEqual(found, expected, f"contents of node {node_id}")
 
     def assert_writable(self, expected: Mapping[str, Any], node_ids: tuple[int, ...] = NODES) -> None:

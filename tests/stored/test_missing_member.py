@@ -74,7 +74,7 @@ class MissingMemberCase(StoredCase):
 class _WaitTests:
     def test_reads_and_backups_work_and_writes_wait_until_a_late_member_starts(self) -> None:
         self.begin_wait()
-        self.assert_contents(self.fixture.cluster, PRESENT)  # also with the users' tokens and passwords
+        self.assert_contents(self.fixture.cluster, PRESENT, submits=False)  # also with the users' tokens and passwords
         self.assert_writes_fail()
         self.assert_wait_is_reported()
         backup = self.cluster.directory / "backup"
