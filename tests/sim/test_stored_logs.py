@@ -18,6 +18,7 @@ from txvbcast.errors import NoQuorum
 from txvbcast.sim.base.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.codec import encode_entry
+from txvbcast.wire.levels import GAP_LEVEL
 from txvbcast.wire.messages import LEVEL, NEW_DISK, ChangeMember, MemberChange, Mode
 
 #: By feature level, the digest of the log that the release's own simulator wrote for the same transactions. It had
@@ -286,7 +287,7 @@ class LostMemberTests(StoredLogCase):
             self.recover(level)
             outcomes = self.submit_everywhere(LONG_S)
             self.world.run(2.0)
-            self.assertEqual(({outcome.kind for outcome in outcomes}, self.levels()), ({"committed"}, {LEVEL}))
+            self.assertEqual(({outcome.kind for outcome in outcomes}, self.levels()), ({"committed"}, {GAP_LEVEL}))
 
     def test_lost_member_that_keeps_its_level_is_a_violation(self):
         self.patch(bootstrap, "HOLD_MIN", 1)

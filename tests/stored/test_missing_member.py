@@ -10,6 +10,8 @@ from tests.stored.contents import NODES
 from tests.stored.stored_case import StoredCase, fixture_of
 from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.wire.levels import GAP_LEVEL
+from txvbcast.wire.messages import LEVEL
 
 PRESENT: Final = (1, 2)
 #: The end of the reason for the wait.
@@ -62,9 +64,9 @@ class MissingMemberCase(StoredCase):
         (finding,) = [each for each in json.loads(result.stdout)["findings"] if NAMING in each["detail"]]
         return finding
 
-    def assert_recovered(self, node_ids: tuple[int, ...]) -> None:
+    def assert_recovered(self, node_ids: tuple[int, ...], level: int = LEVEL) -> None:
         """Check that these nodes have the stored data, and none of the failed writes, and that they take writes."""
-        self.wait_risen(node_ids)
+        self.wait_risen(node_ids, level)
         self.assert_contents(self.fixture.cluster, node_ids)
         self.assert_writable(self.fixture.cluster, node_ids)
         self.assertEqual(self.ports.call(node_ids[0], "/v1/kv?prefix=app/meanwhile")["items"], [])
@@ -113,7 +115,7 @@ class _RemovalTests:
 
         self.wait("nodes 1 and 2 are linked", is_linked)
         self.vbcast("members", "replace", 3)
-        self.assert_recovered(PRESENT)
+        self.assert_recovered(PRESENT, GAP_LEVEL)  # a higher level needs the replacement, which may have a hold
         self.assertTrue(self.new_members_entries()[0].founding)
 
 
