@@ -8,7 +8,6 @@ A version that changes the form of any value must also change every basis, or it
 import datetime
 from collections.abc import Iterable
 from decimal import Decimal
-from hashlib import sha256
 from typing import Final
 from uuid import UUID
 
@@ -17,11 +16,14 @@ from zlib_ng.zlib_ng import crc32
 #: The checksums of a run's basis and of its parameters; see :class:`~txvbcast.wire.messages.Writes`.
 type WriteSums = tuple[int, int]
 
-_MASK: Final = (1 << 63) - 1
+#: A prime, and an arbitrary factor, for a polynomial hash. A cryptographic one would cost SQLite a part of its rate.
+_MODULUS: Final = (1 << 61) - 1
+_FACTOR: Final = 0x1E37_79B9_7F4A_7C15
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 #: A larger number counts only by its magnitude, because a short exponent could stand for gigabytes of digits.
 _DIGITS_MAX: Final = 400
 _NUMBER_MAX: Final = 10**_DIGITS_MAX
+_NUMBER_MIN: Final = -_NUMBER_MAX
 #: The contents of lists that are nested deeper do not count. A list may even contain itself.
 _DEPTH_MAX: Final = 8
 
@@ -43,46 +45,50 @@ class WriteLog:
 
     def add(self, sql: str, parameters: Iterable[object] | None) -> None:
         """Record a statement that writes."""
-        self.statements += crc32(_encode(sql), 1) ** 2 + 1
-        self._add_values(parameters or (), _DEPTH_MAX)
+        crc = crc32(sql.encode("utf-8", "surrogatepass"))
+        self.statements += crc * crc + 1
+        if parameters:
+            self._add_values(parameters, _DEPTH_MAX)
 
     def _add_values(self, values: Iterable[object], depth: int) -> None:
+        total = 0
         for value in values:
-            if (form := _form_of(value)) is not None:
-                self.parameters += crc32(form, 1) ** 2
-            elif depth and isinstance(value, list | tuple | set | frozenset):
-                self._add_values(value, depth - 1)
+            if type(value) is int and _NUMBER_MIN < value < _NUMBER_MAX:  # the two usual types take no further call
+                crc = crc32(b"%d" % value, 1)
+            elif type(value) is str and value.isascii():
+                crc = crc32(value.encode(), 1)
+            elif (form := _form_of(value)) is not None:
+                crc = crc32(form, 1)
             else:
-                self.statements += 1
+                crc = 0
+                if depth and isinstance(value, list | tuple | set | frozenset):
+                    self._add_values(value, depth - 1)
+                else:
+                    self.statements += 1
+            total += crc * crc
+        self.parameters += total
 
 
 class Basis:
     """The rows that an open database transaction shows: a position, and the payloads that have run in it since."""
 
     def __init__(self, seq: int, index: int) -> None:
-        self._hash = sha256(b"%d.%d " % (seq, index))
+        self._sum = (seq * _FACTOR + index) % _MODULUS
 
     def advance(self, payload: bytes, writes: WriteLog) -> WriteSums | None:
         """Record the successful run of a payload, and return its checksums, or None if it has written nothing."""
-        self._hash.update(b"%d " % len(payload))
-        self._hash.update(payload)
+        self._sum = total = (self._sum * _FACTOR + crc32(payload, 1)) % _MODULUS
         if not writes.statements:
             return None
-        basis = self._hash.copy()
-        basis.update(b"%d" % writes.statements)
-        return int.from_bytes(basis.digest()[:8]) >> 1, writes.parameters & _MASK
-
-
-def _encode(text: str) -> bytes:
-    return str.encode(text, "utf-8", "surrogatepass")
+        return (total * _FACTOR + writes.statements) % _MODULUS, writes.parameters % _MODULUS
 
 
 def _form_of(value: object) -> bytes | None:
     """Return bytes that stand for a value in every process, or None if it has no such form."""
     if isinstance(value, str):
-        return _encode(value)
+        return str.encode(value, "utf-8", "surrogatepass")
     if isinstance(value, int):
-        return b"%d" % value if -_NUMBER_MAX < value < _NUMBER_MAX else b"inf" if value > 0 else b"-inf"
+        return b"%d" % value if _NUMBER_MIN < value < _NUMBER_MAX else b"inf" if value > 0 else b"-inf"
     if value is None:
         return b"\0null"
     if isinstance(value, bytes):
