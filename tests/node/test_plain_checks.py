@@ -279,6 +279,30 @@ class CallTests(PlainCase):
         self.assertEqual(self.results(self.check(2)), ("undecided", [3]))
         self.assertIn("node_failed", [event["kind"] for _, _, event in self.world.events])
 
+    def called_after_restart(self) -> list[int]:
+        """Restart all nodes, and return those that call ``snapshot()`` in the time of two periodic checks."""
+        for node_id in (1, 2, 3):
+            self.world.crash(node_id, keep=1.0)
+        for node_id in (1, 2, 3):
+            self.world.restart(node_id)
+        self.world.run(2.5 * INTERVAL_S)
+        return [node_id for node_id in (1, 2, 3) if self.pool(node_id).calls]
+
+    def test_periodic_checks_skip_a_slow_snapshot_after_a_restart_until_a_call_is_quick(self) -> None:
+        self.start(3, INTERVAL_S)
+        self.world.nodes[1].driver.submit("pool", b"")  # a start calls snapshot() of a manager that has had none
+        self.slow_down(3, 0.55)
+        self.assertEqual(self.periodic_calls(), [1, 1, 1])
+        self.assertEqual(self.called_after_restart(), [1, 2])
+        self.assertEqual(self.calls_during(self.check), [1, 1, 1])
+        self.assertEqual(self.called_after_restart(), [1, 2, 3])
+
+    def test_quick_snapshot_writes_no_record(self) -> None:
+        self.start(3, INTERVAL_S)
+        self.slow_down(3, 0.45)
+        self.assertEqual(self.periodic_calls(), [1, 1, 1])
+        self.assertEqual(self.world.nodes[3].driver.disk.store.read_comparisons(), b"")
+
     def test_slow_call_for_an_ordinary_snapshot_counts(self) -> None:
         self.start(3, INTERVAL_S)
         self.slow_down(3, 0.55)
@@ -316,7 +340,7 @@ class CallTests(PlainCase):
         self.start(3)
         managers = self.world.nodes[1].driver.resource_managers
         managers.held_at_start["pool"] = 9
-        self.assertEqual([dict(managers.plain.compute(seq, 1.0))["pool"] is None for seq in (9, 10)], [True, False])
+        self.assertEqual([dict(managers.plain.compute(seq, False))["pool"] is None for seq in (9, 10)], [True, False])
 
     def test_manager_without_a_usable_snapshot_is_left_out(self) -> None:
         def raising(error: Exception) -> Callable[[], object]:

@@ -50,6 +50,7 @@ class SavedDoubts(msgspec.Struct, frozen=True):
     :ivar memory_seq: the latest check that found different data in memory, and no majority.
     :ivar memory: each member's disk and checksum in that check, until the difference ends.
     :ivar snapshot_seq: the seq of the snapshot that was on disk during a difference, or 0 once it is replaced.
+    :ivar slow_snapshots_s: the duration of each manager's ``snapshot()`` that is too slow for periodic checks.
     """
 
     results: tuple[DatabaseResult, ...] = ()
@@ -60,6 +61,7 @@ class SavedDoubts(msgspec.Struct, frozen=True):
     memory: dict[int, tuple[int, int | None]] = {}
     snapshot_seq: int = 0
     initial_states: InitialStates = InitialStates()
+    slow_snapshots_s: dict[str, float] = {}
 
 
 class DoubtRecord:

@@ -4,15 +4,20 @@ The checksums are exchanged and compared in :mod:`txvbcast.core.replication.plai
 """
 
 from collections.abc import Callable, Mapping
-from typing import cast
+from math import inf
+from typing import Final, cast
 
 from twisted.logger import Logger
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.node.databases.database_dumps import is_unsupported, problem_of
+from txvbcast.node.databases.doubt_record import DoubtRecord
 from txvbcast.node.manager_kinds import AdaptedManager
 
 log = Logger("txvbcast.node.manager_snapshots")
+
+#: A ``snapshot()`` is slow if it takes more than this fraction of the heartbeat timeout.
+SLOW_FRACTION: Final = 0.5
 
 
 class PlainChecksums:
@@ -29,6 +34,16 @@ class PlainChecksums:
         self._held_at_start = held_at_start
         self._took_s: dict[str, float] = {}  # the duration of each manager's latest call
         self._left_out: dict[str, str] = {}  # the reason that was logged for each manager
+        self._record: DoubtRecord | None = None
+        self._timeout_s: Callable[[], float] = lambda: inf
+
+    def keep_durations(self, record: DoubtRecord, timeout_s: Callable[[], float]) -> None:
+        """Adopt the durations of earlier processes' slow calls, and store those of this one.
+
+        :param timeout_s: returns the heartbeat timeout.
+        """
+        self._record, self._timeout_s = record, timeout_s
+        self._took_s |= record.saved.slow_snapshots_s
 
     @property
     def names(self) -> list[str]:
@@ -43,13 +58,22 @@ class PlainChecksums:
         except Exception as error:  # noqa: BLE001 - an application's snapshot() may raise anything
             return error
         finally:
-            self._took_s[name] = self.seconds() - began_s
+            self._note_duration(name, self.seconds() - began_s)
 
-    def compute(self, seq: int, limit_s: float) -> tuple[tuple[str, int | None], ...]:
+    def _note_duration(self, name: str, took_s: float) -> None:
+        """Record a call's duration. A write blocks, so it is stored only if the manager has become slow or quick."""
+        self._took_s[name], limit_s = took_s, SLOW_FRACTION * self._timeout_s()
+        if self._record is None or (took_s > limit_s) == (self._record.saved.slow_snapshots_s.get(name, 0.0) > limit_s):
+            return
+        slow = {rm: each_s for rm, each_s in self._took_s.items() if each_s > limit_s and rm in self._managers}
+        self._record.update(slow_snapshots_s=slow)
+
+    def compute(self, seq: int, includes_slow: bool) -> tuple[tuple[str, int | None], ...]:
         """Return each manager's name and checksum after entry ``seq``. The checksum is None if it is left out.
 
-        :param limit_s: a manager whose latest ``snapshot()`` took longer is left out.
+        :param includes_slow: also call a manager whose latest ``snapshot()`` was slow.
         """
+        limit_s = inf if includes_slow else SLOW_FRACTION * self._timeout_s()
         return tuple((name, self._checksum(name, seq, limit_s)) for name in self.names)
 
     def _checksum(self, name: str, seq: int, limit_s: float) -> int | None:
