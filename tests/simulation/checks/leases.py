@@ -9,6 +9,7 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from tests.simulation.checks.kv_model import KvModel, ModelLease
+from tests.simulation.checks.renewal_waits import RenewalWaits
 from tests.simulation.checks.suspensions import Renewal, Suspensions
 from txvbcast.sim.base.violations import Violation
 from txvbcast.sim.cluster import Cluster
@@ -53,12 +54,15 @@ class LeaseCheck(SimObserver):
     :param ids: the leases to check. All requests to renew them must pass through :meth:`renewing`.
     :ivar live: those that exist.
     :ivar suspensions: an observer that the cluster needs too.
+    :ivar waits: another such observer.
     """
 
     def __init__(self, model: KvModel, ids: Container[int]) -> None:
         self.live: dict[int, Lifetime] = {}
         self.suspensions = Suspensions()
+        self.waits = RenewalWaits()
         self._renewals: list[tuple[SimNode, int]] = []
+        self._asked_s: dict[tuple[SimNode, int], float] = {}  # the time of the latest of those requests
         self._model = model
         self._ids = ids
         self._lifetimes: dict[int, list[Lifetime]] = defaultdict(list)
@@ -96,11 +100,13 @@ class LeaseCheck(SimObserver):
     async def renewing(self, node: SimNode, number: int, response: Deferred[LeaseTime]) -> LeaseTime:
         """Wait for the response to a renewal. Until then, the lease does not count as abandoned."""
         self._renewals.append((node, number))
+        self._asked_s[node, number] = self.world.clock.seconds()
         self._note_renewal(number)
         try:
             return await response
         finally:
             self._renewals.remove((node, number))
+            self.waits.on_answered(node, number)
 
     def _note_renewal(self, number: int) -> None:
         if number in self.live:
@@ -141,12 +147,20 @@ class LeaseCheck(SimObserver):
         for lifetime in self.live.values():
             lifetime.idle_s = 0.0
 
+    def _needs_no_entry(self, node: SimNode, number: int) -> bool:
+        """Return whether a node can neither be expiring a lease nor be changing its checkpoint."""
+        lessor, lifetime = node.assembled.leases, self.live.get(number)
+        if lessor is None or lessor.checkpoint_interval_ms or lifetime is None:
+            return False
+        return self._asked_s[node, number] < lifetime.promised_s
+
     def _poll(self) -> None:
         world = self.world
         world.clock.post(POLL_INTERVAL_S, self._poll)
         for node, number in self._renewals:
             if node.running:
                 self._note_renewal(number)
+        self.waits.poll(each for each in self._renewals if self._needs_no_entry(*each))
         if not self.live or not all(node.able for node in world.alive) or not world.settled():
             return
         master = world.nodes[world.master()].driver.replica

@@ -75,7 +75,7 @@ class KvClients(SimObserver):
         self._acknowledged: list[tuple[bytes, str, Committed]] = []
         self._is_stopped = False
         self.rate = min(2 * options.rate, RATE_MAX)
-        self.observers = (self._check, self._leases.suspensions, self._leases, self)
+        self.observers = (self._check, self._leases.suspensions, self._leases.waits, self._leases, self)
         self.on_acknowledged: Callable[[SimNode], None] = lambda node: None
         weights: dict[Request, float] = {
             self._get: 3,
