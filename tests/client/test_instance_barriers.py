@@ -51,12 +51,10 @@ class Roles:
 class BarrierChecks:
     """The tests for every client."""
 
-    store = "kv"
-
     async def begin(self, *payloads: bytes) -> None:
         """Start the node, commit ``payloads``, and connect the client."""
         managers = (
-            PluginConfig(self.store, "kv", {}),
+            PluginConfig("kv", "kv", {}),
             PluginConfig(Roles.name, "program", {"default_mode": "broadcast"}),
         )
         self.configs = [attrs.evolve(config, resource_managers=managers) for config in self.configs]
@@ -119,19 +117,8 @@ class TwistedBarrierTests(BarrierChecks, SingleNodeCase):
     async def connect(self) -> Any:
         return await self.client(), lambda method, *args: method(*args)
 
-    def make_node_older(self) -> None:
-        """Let the node report that it supports only the messages of release 0.14.0."""
+    async def test_barrier_with_an_older_node_names_the_remedy(self) -> None:
         self.patch(session, "CLIENT_OPCODES", {number: cls for number, cls in CLIENT_OPCODES.items() if cls is Settled})
-
-    async def test_barrier_with_an_older_node_waits_for_the_end_of_the_log(self) -> None:
-        self.make_node_older()
-        await self.test_new_instance_lacks_a_revoked_role_after_the_barrier()
-        await self.caller.put("other", "entry", timeout=WAIT_S)
-        await self.fails(self.barrier(2), NoQuorum, "it may only be idle, but node 1 runs an older version")
-
-    async def test_barrier_with_an_older_node_without_the_store_names_the_remedy(self) -> None:
-        self.make_node_older()
-        self.store = "other"
         await self.begin()
         await self.fails(self.barrier(), BadRequest, "upgrade every node")
 

@@ -5,19 +5,14 @@ therefore asks for the seq of the manager's own last transaction, which the poll
 """
 
 from collections.abc import Callable
-from typing import Final
 
 from txvbcast.client import forks
 from txvbcast.client.external_manager import ExternalManagerRunner
-from txvbcast.client.failures import BadRequest
 from txvbcast.client.recipes import Flow, QueryStep
-from txvbcast.errors import Forbidden, NoQuorum
+from txvbcast.errors import NoQuorum
 from txvbcast.interfaces import ResourceManager
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
-
-#: The timeout of a query that begins at or after the barrier's deadline.
-_LAST_MOMENT_S: Final = 0.001
 
 
 class ServedInstances:
@@ -58,9 +53,7 @@ class InstanceBarrier:
         self._instances = instances
         self._manager = manager
         self._rm = rm
-        self._now_s = now_s
         self._target: int | None = None
-        self._hint = ""
         self._runner = instances.find(manager)
 
     @property
@@ -73,16 +66,8 @@ class InstanceBarrier:
         """Read the seq that the instance must reach, linearizably."""
         if self.is_over():
             return
-        try:
-            last: wire.LastSeq = yield QueryStep(wire.AskLastSeq(1, self._rm, 1), self._timeout_s)
-            self._target = last.seq
-        except BadRequest as error:  # release 0.14.0 reports only the end of the whole log
-            left_s = max(self.deadline_s - self._now_s(), _LAST_MOMENT_S)
-            try:
-                values: wire.Values = yield QueryStep(wire.GetKeys(1, "kv", (), True, 1), left_s)
-            except BadRequest, Forbidden:
-                raise error from None
-            self._target, self._hint = values.applied, f"; it may only be idle, but {error.reason}"
+        last: wire.LastSeq = yield QueryStep(wire.AskLastSeq(1, self._rm, 1), self._timeout_s)
+        self._target = last.seq
 
     def is_over(self) -> bool:
         """Return whether the instance has reached the target, or has stopped."""
@@ -106,5 +91,5 @@ class InstanceBarrier:
         elif self._has_reached(position):
             return position
         else:
-            cause = f"it has reached only seq {position} of {self._target} in time{self._hint}"
+            cause = f"it has reached only seq {position} of {self._target} in time"
         raise NoQuorum(f"the instance of resource manager {self._rm} may be stale: {cause}")
