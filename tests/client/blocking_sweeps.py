@@ -62,6 +62,13 @@ class Sweeps:
             self._interrupted(self._read)
             self._check_next_call()
 
+    def query(self) -> None:
+        """The next query gets its own result, and not that of the interrupted one."""
+        for _ in self._sweep:
+            self._interrupted(lambda: self._client.query("register", b"interrupted", timeout=WAIT_S))
+            assert self._client.query("register", b"next", timeout=WAIT_S) == b"next"
+            self._check_next_call()
+
     def put(self) -> None:
         """The next write gets its own result, and not that of the interrupted one."""
         key = f"{self._prefix}k"

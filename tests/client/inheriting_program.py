@@ -40,9 +40,11 @@ async def in_child(client, session, lock, acquired, lease, block):
     await block.aclose()
     if KIND == "asyncio":  # Python's handler also forgets the running loop
         assert await fails_with(RuntimeError if FORK == "python" else ClientClosed, client.put, "child", "")
+        assert await fails_with(RuntimeError if FORK == "python" else ClientClosed, client.query, "register", b"")
     else:
         assert await result(client.put(f"child/{FORK}", "", if_version=0, timeout=WAIT_S))
         assert await result(acquired.acquire(blocking=False)) is False
+        assert await result(client.query("register", b"child", timeout=WAIT_S)) == b"child"
     assert client.session != session
 
 
@@ -65,6 +67,7 @@ async def main(*_):
         assert os.wait()[1] == 0
         assert await result(client.get(lock.key, timeout=WAIT_S)) is not None
         await result(lease.keep_alive())
+        assert await result(client.query("register", b"parent", timeout=WAIT_S)) == b"parent"
         assert (lock.lost, client.session) == ("", session)
     assert await result(client.get(lock.key, timeout=WAIT_S)) is None
     assert await result(acquired.release()) is True

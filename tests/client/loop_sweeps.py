@@ -60,6 +60,13 @@ class Sweeps:
             await self._interrupted(self._read)
             await self._check_next_calls()
 
+    async def query(self) -> None:
+        """The next query gets its own result, and not that of the interrupted one."""
+        for _ in self._sweep:
+            await self._interrupted(lambda: self._client.query("register", b"interrupted", timeout=WAIT_S))
+            assert await self._client.query("register", b"next", timeout=WAIT_S) == b"next"
+            await self._check_next_calls()
+
     async def put(self) -> None:
         """Writes of one loop turn share a message, and each gets its own result or an error."""
         key = f"{self._prefix}k"

@@ -8,7 +8,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests import child_timeouts
+from tests import ROOT, child_timeouts
 from tests.client.client_case import FakeNodeCase
 from tests.client.interruptions import Stop
 from tests.client.test_single_node import SingleNodeCase
@@ -69,6 +69,22 @@ class SweepTests(ClusterCase):
     @thorough
     def test_twisted_client_stays_right(self):
         self.sweep("loop_sweeps", *(f"twisted {name} Alarm" for name in ("get", "put", "watch", "lock")))
+
+
+@extended
+class QuerySweepTests(SingleNodeCase):
+    """The sweeps of ``query``, against an embedded node that has a manager to read."""
+
+    timeout = 10 * WAIT_S
+
+    async def test_next_query_gets_its_own_result(self):
+        await self.start()
+        environment = {"PYTHONPATH": str(ROOT), "VBCAST_NODE": str(self.configs[0].listen.http)}
+        for words in "blocking_sweeps query Stop", "loop_sweeps asyncio query Alarm", "loop_sweeps twisted query Alarm":
+            command = [sys.executable, "-m", *f"tests.client.{words} 1".split()]
+            done = await deferToThread(child_timeouts.run, command, 3 * WAIT_S, env=environment, text=True)
+            self.assertEqual(done.returncode, 0, f"{words}: {done.stdout}{done.stderr}")
+            self.assertGreater(int(done.stdout), 20, words)
 
 
 class BystanderTests(FakeNodeCase):

@@ -1,25 +1,24 @@
 """Every client reads a resource manager through its ``query`` method."""
 
 from twisted.internet.threads import deferToThread
-from zope.interface import implementer
 
 from tests.client.client_case import ClientCase, FakeNodeCase
 from tests.embedded_case import Register
 from txvbcast.client import BadRequest, connect
 from txvbcast.errors import Aborted, NoQuorum, Veto, Vetoed
-from txvbcast.interfaces import IQueryableResourceManager
 from txvbcast.node import queries
 from txvbcast.wire import client_messages as wire
 
 
-@implementer(IQueryableResourceManager)
 class ReadableRegister(Register):
     def query(self, payload):
         if payload == b"veto":
             raise Veto("no such thing")
         if payload == b"crash":
             raise KeyError("seat")
-        return bytes(queries.RESULT_BYTES_MAX + len(payload) - 3) if payload.startswith(b"max") else payload + self.held
+        return (
+            bytes(queries.RESULT_BYTES_MAX + len(payload) - 3) if payload.startswith(b"max") else super().query(payload)
+        )
 
 
 async def awaited(method, *args, **kwargs):

@@ -9,6 +9,7 @@ from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
 from tests.released.trees import LAST_RELEASE, RELEASED_LEVEL, tree_of
 from tests.tiers import extended
+from txvbcast.client import BadRequest, Credentials, blocking
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.wire.messages import LEVEL
@@ -108,3 +109,8 @@ class ReleasedNodeTests(ReleasedClientTests):
 
     def versions(self):
         return ROOT, tree_of(LAST_RELEASE)
+
+    def test_query_fails_with_the_remedy(self):
+        self.assertIn("does not support queries; upgrade", self.result("query", "kv", "", status=1)["detail"])
+        with blocking.connect(endpoint(self.cluster[1]), tls=Credentials(cert=self.cluster.admin)) as client:
+            self.assertIn("upgrade every node", self.assertRaises(BadRequest, client.query, "kv", b"").reason)
