@@ -1,6 +1,6 @@
 """An in-memory cluster with virtual time, for unit tests of a resource manager."""
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -128,13 +128,13 @@ class MemoryCluster[M]:
         running = self._running(node)
         return running.driver.submit(running.observed.manager.name, payload, arguments.mode(mode), timeout, request_id)
 
-    def wait[T](self, deferred: Deferred[T] | Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, deferred: Awaitable[T]) -> T:
         """Advance virtual time until a Deferred fires or a coroutine ends. Return its result, or raise its error.
 
         :raises AssertionError: if it has not fired after two minutes, as when its node is paused.
         """
         results: list[Any] = []
-        ensureDeferred(deferred).addBoth(results.append)
+        ensureDeferred(cast("Deferred[T]", deferred)).addBoth(results.append)
         self._run_until("a response", lambda: bool(results))
         if isinstance(results[0], Failure):
             results[0].raiseException()
