@@ -6,11 +6,10 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader, next_work
-from txvbcast.client.failures import ClientClosed
+from txvbcast.client.failures import CLOSED, ClientClosed
 from txvbcast.client.instance_barriers import InstanceBarrier, ServedInstances
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
-from txvbcast.client.session_driver import CLOSED
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.interfaces import ResourceManager, Tx
 from txvbcast.wire import client_messages as wire

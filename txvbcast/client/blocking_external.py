@@ -11,10 +11,9 @@ import attrs
 from txvbcast.client import forks
 from txvbcast.client.blocking_io import FORKED, BlockingDriver
 from txvbcast.client.external_manager import ExternalManagerRunner, SnapshotUploader, next_work
-from txvbcast.client.failures import ClientClosed
+from txvbcast.client.failures import CLOSED, ClientClosed
 from txvbcast.client.instance_barriers import InstanceBarrier, ServedInstances
 from txvbcast.client.recipes import Flow, QueryStep, RecipeStep, SleepStep, SubmitStep
-from txvbcast.client.session_driver import CLOSED
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import ResourceManager
 

@@ -7,10 +7,9 @@ from typing import Any, Protocol
 from txvbcast.client import lock_recipes, lock_steps, results
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.async_kv import Lease, Lock
-from txvbcast.client.failures import ClientClosed, ClusterReplaced, HistoryCompacted
+from txvbcast.client.failures import CLOSED, ClientClosed, ClusterReplaced, HistoryCompacted
 from txvbcast.client.kv_results import WatchCursor
 from txvbcast.client.lead_rules import RM, TIMEOUT_S, OnEvent
-from txvbcast.client.session_driver import CLOSED
 from txvbcast.wire.client_messages import AskStatus
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
