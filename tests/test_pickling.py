@@ -38,6 +38,7 @@ from txvbcast.wire.client_messages import Changes, FailureKind
 HANDLES = {
     "Absence", "AdapterContext", "Client", "Cursor", "DeferredCall", "Events", "KeyValueCluster", "LeaderService",
     "Lease", "Lock", "MemoryClient", "MemoryCluster", "MonotonicReactor", "RunningTimeReactor", "Service", "SqlManager",
+    "TwistedLock",
     "Watch", "YamlText",
 }  # fmt: skip
 #: The samples of the built-in types. None is a default, so that a lost field shows.
