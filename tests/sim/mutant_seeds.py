@@ -19,6 +19,7 @@ from tests.sim.gap_mutants import GAP_PROFILES
 from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.instance_mutants import INSTANCE_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
+from tests.sim.query_mutants import QUERY_PROFILES
 from tests.sim.request_id_mutants import REQUEST_ID_PROFILES
 from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.simulation import campaign
@@ -28,7 +29,7 @@ COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
-PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | REQUEST_ID_PROFILES
+PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | QUERY_PROFILES | REQUEST_ID_PROFILES
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -77,6 +78,7 @@ MAIN = (
     "database_is_not_restored",
     "normal_before_database_has_applied",
     "reachable_voter_confirms",
+    *(name for name, each in MUTANTS.items() if each.profile in QUERY_PROFILES),
     # copies of databases
     *(name for name, each in MUTANTS.items() if each.profile in COPY_PROFILES),
     *(name for name, each in MUTANTS.items() if each.profile in DIFFERENCE_PROFILES),

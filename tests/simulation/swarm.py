@@ -44,6 +44,7 @@ from tests.simulation.workloads.compactions import Compactions
 from tests.simulation.workloads.kv_clients import RATE_MAX, KvClients
 from tests.simulation.workloads.lease_holders import Holders
 from tests.simulation.workloads.operators import Operators
+from tests.simulation.workloads.queries import Querier
 from tests.simulation.workloads.remote import RemoteClients, RemoteLoad
 from tests.simulation.world import World
 from txvbcast.config.settings import KvConfig, LeasesConfig, QueueConfig
@@ -170,7 +171,9 @@ class Swarm:
             self._further_faults.append(BadReads(Random(f"corrupt reads {seed}")))
         self._operators = Operators(Random(f"operators {seed}"))
         operators = (self._operators,) if is_passing and options.operators else ()
-        observers = (*observers, *self._further_faults, *operators)
+        queried = self._databases if options.databases and options.databases.has_linearizable_queries else None
+        self._querier = Querier(Random(f"queries {seed}"), queried)
+        observers = (*observers, *self._further_faults, *operators, self._querier)
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
@@ -308,6 +311,7 @@ class Swarm:
         self._clients.stop()
         self._remote.stop()
         self._kv_clients.stop()
+        self._querier.stop()
         self.compactions.stop()
         self._operators.stop()
         for observer in self._further_faults:

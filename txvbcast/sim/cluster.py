@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 import attrs
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
@@ -219,14 +220,20 @@ class Cluster:
         deferred.addBoth(on_response)
         return outcome
 
-    def read(self, node_id: int, key: bytes, timeout_s: float = 5.0) -> ClientRead:
-        """Start a linearizable read of a register on node ``node_id``."""
+    def read(self, node_id: int, key: bytes, timeout_s: float = 5.0, by_query: bool = False) -> ClientRead:
+        """Start a linearizable read of a register on node ``node_id``.
+
+        :param by_query: whether to query the recorder, instead of looking at it after a read barrier.
+        """
         node = self.nodes[node_id]
         read = ClientRead(key, node_id, self.clock.seconds())
         self.reads.append(read)
 
         def answered(seq: int) -> None:
             read.seq, read.value = seq, node.recorder.registers.get(key)
+
+        def queried(result: bytes) -> None:
+            read.seq, read.value = node.driver.applied, msgspec.msgpack.decode(result, type=bytes | None)
 
         def failed(failure: Failure) -> None:
             read.failed = failure.getErrorMessage()
@@ -235,7 +242,10 @@ class Cluster:
             read.ended_s = self.clock.seconds()
             self.clock.post(0.0, self.notify_observers, "on_read", read)
 
-        node.driver.read_barrier(timeout_s).addCallbacks(answered, failed).addCallback(ended)
+        if by_query:
+            node.driver.query(node.recorder.name, key, True, timeout_s).addCallbacks(queried, failed).addCallback(ended)
+        else:
+            node.driver.read_barrier(timeout_s).addCallbacks(answered, failed).addCallback(ended)
         return read
 
     def freeze(self, node_id: int, loses_packets: bool = False) -> None:

@@ -24,6 +24,7 @@ from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import (
     NO_ROWS,
     IDatabaseResourceManager,
+    IQueryableResourceManager,
     ISnapshotReader,
     ISnapshotView,
     IStreamingResourceManager,
@@ -65,18 +66,19 @@ class DatabaseOptions:
     :ivar call_s: the longest time that a call takes without a fault.
     :ivar backlog_bytes: the limit on each node's backlog, or None for the production value.
     :ivar streams: whether the managers stream their snapshots.
+    :ivar has_linearizable_queries: whether clients also query the databases linearizably.
     """
 
     call_s: float
     backlog_bytes: int | None
     streams: bool = False
+    has_linearizable_queries: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> DatabaseOptions:
         """Draw random options."""
-        return cls(
-            random.choice([0.001, 0.01, 0.05]), random.choice([None, None, 5_000, 50_000]), random.random() < 0.5
-        )
+        call_s, backlog_bytes = random.choice([0.001, 0.01, 0.05]), random.choice([None, None, 5_000, 50_000])
+        return cls(call_s, backlog_bytes, streams=random.random() < 0.5, has_linearizable_queries=True)
 
 
 @attrs.define(eq=False)
@@ -166,6 +168,17 @@ class Ledger(SimManager):
         """Release nothing."""
         await self._work("abort")
 
+    async def query(self, payload: bytes) -> bytes:
+        """Return the rows as they are now, after a delay."""
+        if unfinished := {"start", "commit", "restore"}.intersection(self._pending):
+            self._node.recorder.wrong(f"answer a query during {min(unfinished)}")
+        if is_known_to_differ(self._node):
+            what = f"node {self._node.node_id} queries its database, but knows that it differs"
+            self._node.world.violated(Violation(f"invariant 59: {what}"))
+        rows = msgspec.msgpack.encode(self.database.rows)
+        await self._sleep(self._call_s)
+        return rows
+
     async def snapshot(self) -> bytes:
         """Serialize the rows."""
         await self._work("snapshot")
@@ -175,6 +188,10 @@ class Ledger(SimManager):
         """Replace the rows."""
         await self._work("restore")
         self.database.rows = msgspec.msgpack.decode(state, type=list[Row])
+
+
+# With a decorator, mypy would require the synchronous methods of IResourceManager.
+implementer(IQueryableResourceManager)(Ledger)
 
 
 @implementer(ISnapshotView)
@@ -309,6 +326,11 @@ class Databases(SimObserver):
         others = [each for each in self.world.nodes.values() if each is not node]
         is_saved = others and all(map(_can_send_rows, others))
         return [] if is_saved and not node.assembled.environment.stored.last_seq else [INITIAL_ROW]
+
+    @property
+    def acknowledged(self) -> Iterator[bytes]:
+        """The payloads whose commit was reported to the client."""
+        return (payload for payload, answer in self._answers.items() if isinstance(answer, Committed))
 
     def stop_faults(self) -> None:
         """Stop the client, end the faults, and lift the shortened limit."""

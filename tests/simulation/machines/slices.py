@@ -29,14 +29,16 @@ class SlicedRecorder(Recorder):
         super().__init__()
         self._pauses = pauses
         self._hidden: list[tuple[int, bytes]] | None = None
+        self._is_in_run = False
 
     def commit_in_slices(self, run: Run) -> Steps[list[bytes]]:
         """Apply the transactions of ``run``, with pauses between them."""
-        results = []
+        results, self._is_in_run = [], True
         for tx in run:
             for _ in range(self._pauses()):
                 yield
             results.append(self.commit(tx))
+        self._is_in_run = False
         return results
 
     def suspend(self, seq: int) -> None:
@@ -73,6 +75,11 @@ class SlicedRecorder(Recorder):
     def commit(self, tx: Tx) -> bytes:
         self._check(f"commit {tx}")
         return super().commit(tx)
+
+    def query(self, payload: bytes) -> bytes:
+        if self._is_in_run and self._hidden is None:
+            self.wrong("answer a query from a partly applied entry")
+        return super().query(payload)
 
     def snapshot(self) -> bytes:
         self._check("take a snapshot")

@@ -44,7 +44,8 @@ class Clients(SimObserver):
             for _ in range(self.random.choice([1, 1, 1, 5])):
                 self._submit(node.node_id)
             if self.random.random() < self.options.reads:
-                self.world.read(node.node_id, self._key(), self._timeout_s())
+                by_query = len(self.world.reads) % 2 == 0  # both kinds send the same messages
+                self.world.read(node.node_id, self._key(), self._timeout_s(), by_query)
         self.world.clock.post(self.random.expovariate(self.options.rate / 2.0), self._load)
 
     def _key(self) -> bytes:

@@ -6,13 +6,13 @@ import msgspec
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from txvbcast.interfaces import IResourceManager, Refused, Tx
+from txvbcast.interfaces import IQueryableResourceManager, Refused, Tx
 from txvbcast.sim.base.managers import SimManager
 
 _SNAPSHOT_DECODER = msgspec.msgpack.Decoder(list[tuple[int, bytes]])
 
 
-@implementer(IResourceManager)
+@implementer(IQueryableResourceManager)
 class Recorder(SimManager):
     """A resource manager that records its calls and checks that they are legal.
 
@@ -97,6 +97,10 @@ class Recorder(SimManager):
             self.wrong(f"abort {tx}, which it has not prepared")
         self.released.add((tx.flight, tx.index, tx.payload))
         self.aborted.append(tx.payload)
+
+    def query(self, payload: bytes) -> bytes:
+        """Return the value of the register ``payload``, or None, in MessagePack."""
+        return msgspec.msgpack.encode(self.registers.get(payload))
 
     def snapshot(self) -> bytes:
         """Serialize the list of applied transactions."""
