@@ -1,4 +1,4 @@
-"""A web application with an embedded node. Each POST is a replicated visit, and the response is the cluster-wide count.
+"""A web application with an embedded node. POST counts a visit on every node, and GET reads the count.
 
 NODE_CONFIG=cluster/node1.yaml WEB_PORT=8080 twistd --nodaemon --pidfile= --python web_node.tac
 """
@@ -9,13 +9,18 @@ from typing import Any
 from klein import Klein
 from twisted.application import service, strports
 from twisted.internet import reactor
+from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.server import Site
+from zope.interface import implementer
 
 from txvbcast import Service, Tx
+from txvbcast.errors import SubmissionError
+from txvbcast.interfaces import IQueryableResourceManager
 from txvbcast.monotonic import use_monotonic_time
 
 
+@implementer(IQueryableResourceManager)
 class Visits:
     name, applied_seq, count = "visits", 0, 0
     required_mode = "broadcast"  # no visit is refused, so none needs a vote
@@ -29,6 +34,9 @@ class Visits:
 
     def abort(self, tx: Tx) -> None:
         pass
+
+    def query(self, payload: bytes) -> bytes:
+        return b"%d\n" % self.count
 
     def snapshot(self) -> bytes:
         return b"%d" % self.count
@@ -45,6 +53,17 @@ web = Klein()
 @web.route("/", methods=["POST"])
 async def visit(request: IRequest) -> bytes:
     return (await node.submit("visits", b"")).result
+
+
+@web.route("/", methods=["GET"])
+async def read(request: IRequest) -> bytes:
+    return await node.query("visits", b"")  # after a restart, the manager's own count is behind at first
+
+
+@web.handle_errors(SubmissionError)
+def report(request: IRequest, failure: Failure) -> bytes:
+    request.setResponseCode(503)  # type: ignore[no-untyped-call]
+    return f"{failure.value}\n".encode()
 
 
 # Twisted's application framework has no type annotations.

@@ -25,7 +25,7 @@ web = Klein()
 
 @web.route("/", methods=["GET"])
 async def read(request):
-    await node.read_barrier()
+    await node.read_barrier()  # after a restart, the counter is behind at first
     return b"%d\n" % counter.value
 
 

@@ -1,4 +1,4 @@
-"""An application's side of the example: submit a payload, and describe its outcome."""
+"""An application's side of the example: submit a payload, and look up a seat."""
 
 from txvbcast import Aborted
 from txvbcast.client import blocking
@@ -14,3 +14,8 @@ def submit(client: blocking.Client, payload: str) -> str:
         return f"failed ({veto})"
     except Aborted as aborted:
         return f"aborted ({aborted.reason})"
+
+
+def holder_of(client: blocking.Client, seat: int) -> str:
+    """Return who holds a seat, or an empty string if it is free."""
+    return client.query("seats", b"%d" % seat, timeout=30).decode()

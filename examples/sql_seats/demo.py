@@ -7,7 +7,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package "examples"
 
 from examples.postgres_bank.sandbox.script import argument_parser, workspace
-from examples.sql_seats.client import submit
+from examples.sql_seats.client import holder_of, submit
 from examples.sql_seats.sandbox.cluster import SCHEMA, Cluster
 from examples.sql_seats.sandbox.databases import DIALECTS, Database, temporary_database
 
@@ -36,6 +36,8 @@ def show_restart(cluster: Cluster) -> None:
     show_outcomes(cluster, "cancel ann 2", "book bob 3 2")
     print("Node 3 starts again, and catches up.")
     cluster.start(3)
+    with cluster.client(3) as client:
+        print(f"  query 2: {holder_of(client, 2)}")
     show_holders(cluster, 3)
 
 

@@ -1,6 +1,8 @@
 import re
 
-from txvbcast.sql import Cursor, SqlManager, Veto
+from zope.interface import implementer
+
+from txvbcast.sql import Cursor, IQueryableSqlManager, SqlManager, Veto
 
 
 def parse(payload: bytes) -> tuple[str, str, list[int]]:
@@ -9,6 +11,7 @@ def parse(payload: bytes) -> tuple[str, str, list[int]]:
     return match[1].decode(), match[2].decode(), [int(seat) for seat in match[3].split()]
 
 
+@implementer(IQueryableSqlManager)
 class Seats(SqlManager):
     """Books or cancels all seats of a payload, or none of them."""
 
@@ -32,3 +35,10 @@ class Seats(SqlManager):
             cursor.execute("UPDATE seats SET holder = %s WHERE seat = %s", [after, seat])
             total += price
         return b"total %d" % total
+
+    def query(self, cursor: Cursor, payload: bytes) -> bytes:
+        if not re.fullmatch(rb"\d{1,9}", payload):
+            raise Veto("expected the number of a seat")
+        if not (row := cursor.execute("SELECT holder FROM seats WHERE seat = %s", [int(payload)]).fetchone()):
+            raise Veto(f"there is no seat {int(payload)}")
+        return str(row[0] or "").encode()

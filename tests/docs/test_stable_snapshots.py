@@ -18,6 +18,7 @@ def visits():
     (definition,) = (
         each for each in ast.parse((EXAMPLES / "web_node.tac").read_text()).body if isinstance(each, ast.ClassDef)
     )
+    definition.decorator_list = []
     exec(ast.unparse(definition), names := {"Tx": Tx})
     return names["Visits"]()
 

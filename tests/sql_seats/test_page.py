@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import apsw
 from twisted.trial import unittest
 
-from examples.sql_seats.client import submit
+from examples.sql_seats.client import holder_of, submit
 from examples.sql_seats.sandbox.cluster import EXAMPLE, SCHEMA
 from tests import ROOT
 from tests.blackbox.machine import isolated, lack
@@ -21,7 +21,7 @@ from tests.docs.pages import blocks
 from tests.patience import WAIT_S
 from tests.sql_seats.support import PAGE, SEATS, SeatsCase, replaced
 from tests.tiers import extended, sensitive
-from txvbcast import NoQuorum
+from txvbcast import NoQuorum, Vetoed
 from txvbcast.sql import Veto, read_result
 
 HOLDER = "SELECT holder FROM seats WHERE seat = 1"
@@ -29,14 +29,15 @@ HOLDER = "SELECT holder FROM seats WHERE seat = 1"
 
 class TextTests(unittest.SynchronousTestCase):
     def test_page_shows_the_files(self) -> None:
-        manager, client, _ = blocks(PAGE, "python")
+        manager, submitting, querying, _ = blocks(PAGE, "python")
         self.assertEqual(manager, SEATS)
         self.assertTrue(SCHEMA.endswith(blocks(PAGE, "sql")[0]))
         source = (EXAMPLE / "client.py").read_text()
-        self.assertEqual([part for part in client.split("\n\n\n") if part not in source], [])
+        parts = *submitting.split("\n\n\n"), *querying.split("\n\n\n")
+        self.assertEqual([part for part in parts if part not in source], [])
 
-    def test_manager_has_about_thirty_lines(self) -> None:
-        self.assertLessEqual(sum(map(bool, SEATS.splitlines())), 30)
+    def test_manager_has_about_thirty_lines_besides_its_query(self) -> None:
+        self.assertLessEqual(sum(map(bool, SEATS.partition("    def query")[0].splitlines())), 30)
 
     def test_main_readme_quotes_the_demo(self) -> None:
         (quoted,), (output,) = blocks((ROOT / "README.md").read_text(), "text"), blocks(PAGE, "text")
@@ -51,7 +52,7 @@ class CommandTests(unittest.SynchronousTestCase):
         if reason := lack("namespaces"):
             raise unittest.SkipTest(reason)
         folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="with space ")))
-        manager, _, reading = blocks(PAGE, "python")
+        manager, *_, reading = blocks(PAGE, "python")
         (folder / "schema.sql").write_text(blocks(PAGE, "sql")[0])
         (folder / "seats.py").write_text(manager)
         (folder / "reading.py").write_text(reading)
@@ -62,7 +63,7 @@ class CommandTests(unittest.SynchronousTestCase):
         command = isolated("bash", "-ec", "".join(["ip link set lo up\n", *steps, read, stop]))
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=WAIT_S)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        self.assertRegex(done.stdout, r"(?s)ok:total 60.*\bann\b")
+        self.assertRegex(done.stdout, r"ok:total 60\nannann\n")  # into a pipe, the query adds no newline
 
 
 @extended
@@ -89,6 +90,20 @@ class StatementTests(SeatsCase):
                 self.assertRaisesRegex(NoQuorum, "may be stale", client.read_barrier, 3, timeout=1)
             self.assertFalse(waiting.done())
         self.assertEqual(waiting.result(), [("ann",)])
+
+    def test_query_through_a_restarted_node_sees_the_bookings_that_it_has_missed(self) -> None:
+        cluster = self.configure_cluster()
+        cluster.start()
+        cluster[3].stop()
+        with cluster.client(1) as client:
+            for payload in "cancel eve 5", "book ann 1":
+                self.assertRegex(submit(client, payload), "committed")
+        self.assertEqual(cluster.databases[3].query(HOLDER), [(None,)])
+        cluster[3].start()
+        with cluster.client(3) as client:
+            self.assertEqual([holder_of(client, seat) for seat in (1, 5)], ["ann", ""])
+            self.assertRaisesRegex(Vetoed, "there is no seat 6", holder_of, client, 6)
+            self.assertRaisesRegex(Vetoed, "expected the number of a seat", client.query, "seats", b"1 OR 1")
 
     def test_barrier_without_a_quorum_fails(self) -> None:
         cluster = self.configure_cluster(nodes=2)
