@@ -117,6 +117,7 @@ EXEMPT = {
         node.absence.absence_records ABSENCES_KEPT PAUSES_KEPT
         node.absence.pause_history STORED_PER_DAY_MAX
         node.managers.manager_votes REASON_CHARS_MAX
+        node.queries REASON_CHARS_MAX
         node.receive_lag MARKS_MAX
     """,
     "It limits the samples of the estimator, and simulated absences state their duration.": """
@@ -127,6 +128,7 @@ EXEMPT = {
         core.absences.proxy_announcements OWNERS_MAX
         kv.reader KEYS_MAX VALUES_BYTES_MAX
         node.absence.absences UNFINISHED_MAX
+        node.queries PENDING_BYTES_MAX PENDING_MAX RESULT_BYTES_MAX
     """,
     "No simulated client pages or streams a range. tests/api/native/test_listings.py uses small values instead.": """
         kv.paged_listings LISTINGS_MAX
