@@ -145,7 +145,8 @@ class EmbeddingTests(ClusterCase):
     def test_tac_file_commits_in_every_mode(self) -> None:
         directory = self.write_examples()
         twistd = (
-            "import os, sys; from twisted.scripts.twistd import run; os.environ['NODE_CONFIG'] = sys.argv.pop(); run()"
+            "import os, sys; from twisted.scripts.twistd import run; "
+            "os.environ.update(NODE_CONFIG=sys.argv.pop(), WEB_PORT='0'); run()"
         )
         options = ("--nodaemon", "--pidfile=", "--python", str(directory / "seats.tac"))
         self.run_with(lambda node: ("-c", twistd, *options, node.config.name))

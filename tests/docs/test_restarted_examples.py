@@ -7,8 +7,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from tests import ROOT
+from tests.cluster.load import put
 from tests.cluster.running import ClusterCase
-from tests.docs.pages import EXAMPLES
+from tests.docs.pages import EXAMPLES, embedding_examples
 from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import claim_base_port
 
@@ -88,3 +89,23 @@ class CounterTests(RestartChecks, ClusterCase):
         package = shutil.copytree(EXAMPLES / "plugin_package", self.cluster.directory / "package")
         self.path = Path(f"{package}{os.pathsep}{ROOT}")
         return package / "counter.tac"
+
+
+@thorough
+class ManualTests(RestartChecks, ClusterCase):
+    """``seats.tac`` of the page on embedding."""
+
+    expected = "98"
+
+    def install(self) -> Path:
+        script, tac, _ = embedding_examples()
+        directory = self.cluster.directory
+        (directory / "seats.py").write_text(script)
+        (directory / "seats.tac").write_text(tac)
+        self.path = Path(f"{directory}{os.pathsep}{ROOT}")
+        return directory / "seats.tac"
+
+    def write(self) -> None:
+        submission = put(1, "key")
+        submission.rm, submission.payload, submission.mode = "seats", b"row 7", "2pc"
+        self.assertIn("seats left", str(self.submit(submission).facts.get("result")))
