@@ -13,7 +13,7 @@ from zope.interface import implementer
 from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.polling import until
-from txvbcast import IObserver, Refused, Service, Tx
+from txvbcast import IObserver, IResourceManager, Refused, Service, Tx
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -22,7 +22,7 @@ from txvbcast.interfaces import IQueryableResourceManager
 reactor: Any = default_reactor
 
 
-@implementer(IQueryableResourceManager)
+@implementer(IResourceManager, IQueryableResourceManager)
 class Register:
     """A resource manager that stores the last payload, and refuses the payload ``no``."""
 

@@ -102,7 +102,7 @@ def is_known_to_differ(node: SimNode) -> bool:
     return found is not None and (node.node_id in found.differing or found.differing == found.compared)
 
 
-@implementer(IDatabaseResourceManager)
+@implementer(IDatabaseResourceManager, IQueryableResourceManager)
 class Ledger(SimManager):
     """A resource manager that adds a row for each transaction. :meth:`attach` must precede its start."""
 
@@ -188,10 +188,6 @@ class Ledger(SimManager):
         """Replace the rows."""
         await self._work("restore")
         self.database.rows = msgspec.msgpack.decode(state, type=list[Row])
-
-
-# With a decorator, mypy would require the synchronous methods of IResourceManager.
-implementer(IQueryableResourceManager)(Ledger)
 
 
 @implementer(ISnapshotView)
