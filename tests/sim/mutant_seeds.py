@@ -20,6 +20,7 @@ from tests.sim.group_mutants import GROUP_PROFILES
 from tests.sim.instance_mutants import INSTANCE_PROFILES
 from tests.sim.lease_mutants import LEASE_PROFILES
 from tests.sim.mutants import MUTANTS, SUBTLE
+from tests.sim.query_mutants import QUERY_PROFILES
 from tests.sim.request_id_mutants import REQUEST_ID_PROFILES
 from tests.sim.revert_mutants import REVERT_PROFILES
 from tests.sim.write_mutants import WRITE_PROFILES
@@ -30,7 +31,7 @@ COMMAND = "python -m tests.sim.mutant_seeds"
 FILE = Path(__file__).with_suffix(".txt")
 HEADER = f"# Each line has a mutant, and a seed of its fault profile that finds it. To update this file: {COMMAND}\n"
 PROFILES = {**mutants.PROFILES, **COPY_PROFILES, **DIFFERENCE_PROFILES, **GROUP_PROFILES, **REVERT_PROFILES}
-PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | LEASE_PROFILES | REQUEST_ID_PROFILES | WRITE_PROFILES
+PROFILES |= GAP_PROFILES | INSTANCE_PROFILES | LEASE_PROFILES | QUERY_PROFILES | REQUEST_ID_PROFILES | WRITE_PROFILES
 #: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
 #: The mutants that CI must find: the scored ones, and cheap ones for each other subject of the checks.
@@ -81,6 +82,7 @@ MAIN = (
     "normal_before_database_has_applied",
     "reachable_voter_confirms",
     *(name for name, each in MUTANTS.items() if each.profile in LEASE_PROFILES),
+    *(name for name, each in MUTANTS.items() if each.profile in QUERY_PROFILES),
     # copies of databases
     *(name for name, each in MUTANTS.items() if each.profile in COPY_PROFILES),
     *(name for name, each in MUTANTS.items() if each.profile in DIFFERENCE_PROFILES),
