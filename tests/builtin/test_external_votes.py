@@ -93,6 +93,7 @@ class Node:
         self.manager = ExternalManager("seats", waits=waits)
         self.applied = self.flights = 0
         self.sold: list[str] = []
+        self.on_accepted: Callable[[Sale], None] = lambda sale: None
 
     def sale(self, seat: str) -> Sale:
         self.flights += 1
@@ -112,6 +113,8 @@ class Node:
         sale.vote = vote
         if sale.is_released:
             self.release(sale)
+        elif sale.is_accepted:
+            self.on_accepted(sale)
 
     def release(self, sale: Sale) -> None:
         sale.is_released = True
@@ -474,6 +477,82 @@ class DefaultVoteTests(VotesCase):
         self.instance.disconnect()
         self.assert_abstains(sale)
 
+    def assert_retried(self, sale: Sale) -> None:
+        self.assertEqual((sale.vote.retry, is_veto(sale.vote)), (True, False))
+
+    def test_node_does_not_abstain_until_what_its_lost_instance_has_confirmed_is_decided(self) -> None:
+        for decide in self.node.commit, self.node.release:
+            self.instance.run()
+            self.assert_vote(first := self.node.ask_by_default(decide.__name__), True)
+            pending = self.node.ask_by_default("b")
+            self.instance.restart()
+            self.assert_retried(pending)
+            self.assert_retried(self.node.ask_by_default("b"))
+            decide(first)
+            self.assert_abstains(later := self.node.ask_by_default("b"))
+            self.node.release(later)
+
+    def test_confirmation_counts_after_its_instance_has_released_it(self) -> None:
+        self.instance.run()
+        self.assert_vote(self.node.ask_by_default("a"), True)
+        self.node.manager.votes.excuse(self.instance.registration)
+        self.node.manager.votes.renew(self.instance.registration)
+        self.assert_retried(self.node.ask_by_default("a"))
+
+    def test_guest_that_is_voting_also_sees_other_proposals_but_does_not_confirm_them(self) -> None:
+        self.instance.is_guest = True
+        self.instance.run()
+        first = self.node.ask_by_default("a", asks_guests=True)
+        rival, other = self.node.ask_by_default("a"), self.node.ask_by_default("b")
+        self.assert_vote(first, True)
+        self.assert_vote(rival, TAKEN)
+        self.assert_abstains(other)
+        self.node.commit(first)
+        self.assert_abstains(self.node.ask_by_default("c"))
+
+    def overtake_slow_guest(self) -> tuple[Sale, Sale]:
+        """Return a sale that a guest has accepted, and a rival on which the node abstains before that vote arrives."""
+        self.instance.is_guest = True
+        self.instance.run()
+        self.instance.registration.is_slow = True
+        first = self.node.ask_by_default("a", asks_guests=True)
+        self.instance.poll()
+        self.instance.finish()
+        self.assert_abstains(rival := self.node.ask_by_default("a"))
+        return first, rival
+
+    def test_yes_waits_for_the_decision_on_a_rival_that_the_instance_has_missed(self) -> None:
+        for is_committed in False, True:
+            self.setUp()
+            first, rival = self.overtake_slow_guest()
+            self.instance.send()
+            self.assertIsNone(first.vote)
+            if is_committed:
+                self.node.commit(rival)
+                self.assert_retried(first)
+            else:
+                self.node.release(rival)
+                self.assertIs(first.vote, True)
+
+    def test_yes_does_not_count_after_the_commit_of_a_rival_that_the_instance_has_missed(self) -> None:
+        first, rival = self.overtake_slow_guest()
+        self.node.commit(rival)
+        self.instance.send()
+        self.assert_retried(first)
+
+    def test_yes_counts_after_the_abort_of_a_rival_that_the_instance_has_missed(self) -> None:
+        first, rival = self.overtake_slow_guest()
+        self.node.release(rival)
+        self.assert_vote(first, True)
+
+    def test_abstention_does_not_repeat_a_required_vote(self) -> None:
+        self.node.fill()
+        self.instance.poll()
+        required = self.node.ask("a")
+        self.node.commit(self.node.ask_by_default("b"))
+        self.assert_abstains(self.node.ask_by_default("c"))
+        self.assert_vote(required, True)
+
 
 class World:
     """A node with up to three instances, and rivals for a few seats at a time."""
@@ -483,23 +562,38 @@ class World:
         self.random = Random(seed)
         self.node = Node(waits=self.random.random() < 0.8)
         self.instances = [Instance(self.node) for _ in range(self.random.randint(1, 3))]
+        self.problems: list[str] = []
         self.sales: list[Sale] = []
         self.undecided: list[Sale] = []
         self.committed: list[Sale] = []
+        self.node.on_accepted = self.check_rivals
+
+    def draw_seat(self) -> str:
+        return str(len(self.committed) + self.random.randrange(-1, 2))
+
+    def check_rivals(self, sale: Sale) -> None:
+        """Check that the node may accept a sale if other nodes' instances confirm all that it abstains on."""
+        for rival in (*self.committed, *self.undecided):
+            if rival is not sale and rival.is_accepted and rival.tx.payload == sale.tx.payload:
+                # A rival that precedes a required vote meets it at the node that confirms the rival.
+                is_missed = sale.vote is True and sale.is_default
+                if is_missed or (rival.vote is True and rival in self.undecided):
+                    self.problems.append(f"{sale} was accepted beside {rival}")
 
     def ask(self) -> None:
         if len(self.undecided) < 4:
-            self.sales.append(self.node.ask(str(len(self.committed) + self.random.randrange(-1, 2))))
+            self.sales.append(self.node.ask(self.draw_seat()))
             self.undecided.append(self.sales[-1])
 
     def ask_by_default(self) -> None:
         if len(self.undecided) < 4:
-            self.sales.append(self.node.ask_by_default(f"free {len(self.sales)}", self.random.random() < 0.5))
+            self.sales.append(self.node.ask_by_default(self.draw_seat(), self.random.random() < 0.5))
             self.undecided.append(self.sales[-1])
 
     def excuse(self, instance: Instance) -> None:
         if instance.registration is not None:
             self.node.manager.votes.excuse(instance.registration)
+            instance.registration.is_slow = self.random.random() < 0.5
 
     def decide(self) -> None:
         for sale in self.random.sample(self.undecided, min(1, len(self.undecided))):
@@ -523,12 +617,13 @@ class World:
     def disturb(self, instance: Instance) -> None:
         faults = instance.restart, instance.visit_other_node, instance.fetch, instance.ballots.clear, instance.send
         self.random.choice(faults)()
-        instance.is_guest = self.random.random() < 0.1
+        instance.is_guest = self.random.random() < (0.5 if self.has_default_votes else 0.1)
         instance.disconnect()
 
     def check(self) -> None:
         seats = [sale.tx.payload for sale in (*self.committed, *self.undecided) if sale.vote is True]
         assert len(seats) == len(set(seats)), f"a seat was promised twice: {seats}"
+        assert not self.problems, self.problems
 
     def run(self) -> None:
         actions = {self.ask: 4.0, self.decide: 4.0, self.node.fill: 0.3, self.node.compact: 0.3}

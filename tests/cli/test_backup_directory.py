@@ -1,5 +1,6 @@
 """``vbcast backup DIRECTORY --keep N``: the files that it deletes, and the backups that count as complete."""
 
+import json
 import os
 import shutil
 import socket
@@ -14,6 +15,7 @@ from tests.node.test_backup_format import pieces, title
 from txvbcast.api.http.problems import Problem
 from txvbcast.cli.backups.backup_directory import BackupDirectory
 from txvbcast.node.formats.backup_format import BackupHeader, pack
+from txvbcast.wire.backup_caveats import BackupCaveats
 
 
 class DirectoryTests(BackupNodesCase):
@@ -37,7 +39,9 @@ class DirectoryTests(BackupNodesCase):
         return path
 
     async def back_up(self, *words: str) -> Path:
-        return Path((await self.to_json("backup", str(self.folder), *words))["file"])
+        code, stdout, stderr = await self.run_here("backup", str(self.folder), "--json", *words)
+        self.assertEqual((code, bool(stderr)), (0, self.source.wait.weaknesses != BackupCaveats()), stderr)
+        return Path(json.loads(stdout)["file"])
 
     def assert_files(self, *paths: Path) -> None:
         self.assertEqual(set(self.folder.iterdir()), set(paths))
@@ -55,6 +59,21 @@ class DirectoryTests(BackupNodesCase):
         self.assertEqual(result["deleted"], list(map(str, old[:2])))
         self.assert_files(*old[2:], Path(result["file"]))
         self.assertIn(f"\nDeleted {old[2]}\n", await self.text("backup", f"{self.folder}/", "--keep", "2"))
+
+    async def test_newest_compared_backup_stays_besides_the_others_until_there_is_a_newer_one(self) -> None:
+        unchecked = self.source.wait.weaknesses = BackupCaveats(not_compared=("seats",))
+        self.earlier(1, 1)
+        compared = self.earlier(2, 2, caveats=BackupCaveats(without_initial_data=("bank",)))
+        recent = [self.earlier(seq, seq, caveats=unchecked) for seq in (3, 4)]
+        self.assert_files(compared, recent[1], await self.back_up("--keep", "2"))
+        self.assert_files(compared, await self.back_up("--keep", "1"))
+        self.source.wait.weaknesses = BackupCaveats()
+        self.assert_files(await self.back_up("--keep", "1"))
+
+    async def test_compared_backup_among_the_newest_spares_no_older_one(self) -> None:
+        self.source.wait.weaknesses = BackupCaveats(not_compared=("seats",))
+        self.earlier(1, 1)
+        self.assert_files(self.earlier(2, 2), await self.back_up("--keep", "2"))
 
     async def test_clock_that_went_back_does_not_change_the_order(self) -> None:
         self.earlier(10, 9000)
@@ -100,7 +119,7 @@ class DirectoryTests(BackupNodesCase):
         await self.fails(3, *words, says="the dump is old")
         self.source.wait.risk = ""
         for data in (self.data[:-1], self.data[:30], self.data[:-1] + b"x"):
-            self.source.begin = lambda without_quorum, data=data: FakeBackup([data])
+            self.source.begin = lambda without_quorum, caveats, data=data: FakeBackup([data])
             await self.fails(1, *words, says="invalid backup")
         self.assert_files(*old)
         self.assertEqual(self.source.saved, [])

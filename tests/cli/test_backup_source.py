@@ -18,6 +18,7 @@ from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.node.formats.backup_format import pack
 from txvbcast.store.space import Space
+from txvbcast.wire.backup_caveats import BackupCaveats
 
 WARNING = "taken without a quorum"
 
@@ -43,8 +44,8 @@ class BackupNode(FakeNode):
     def wait_for_dump(self, is_forced: bool) -> FakeWait:
         return self.wait
 
-    def begin(self, without_quorum: bool) -> FakeBackup:
-        marked = msgspec.structs.replace(self.header, seq=self.applied, without_quorum=without_quorum)
+    def begin(self, without_quorum: bool, caveats: BackupCaveats) -> FakeBackup:
+        marked = msgspec.structs.replace(self.header, seq=self.applied, without_quorum=without_quorum, caveats=caveats)
         return FakeBackup(pack(marked, (), pieces(1, self.applied)))
 
     async def record_saved(self, made_unix_s: float) -> None:
@@ -66,6 +67,16 @@ class BackupSourceTests(BackupNodesCase):
     def setUp(self) -> None:
         super().setUp()
         self.path = str(self.folder / "backup")
+
+    async def test_backup_with_caveats_succeeds_and_the_file_records_them(self) -> None:
+        source = BackupNode(5, True)
+        source.wait.weaknesses = BackupCaveats(("seats",), ("bank",))
+        code, stdout, stderr = await self.run_here("backup", self.path, "--json", node=self.serve(source))
+        self.assertEqual((code, source.saved), (0, [7.25]))
+        for document in json.loads(stdout), await self.to_json("verify", self.path):
+            self.assertEqual((document["not_compared"], document["without_initial_data"]), (["seats"], ["bank"]))
+        for text in stderr, json.loads(stdout)["warning"], await self.text("verify", self.path):
+            self.assertRegex(text, "(?s)seats was not compared.*initial data of external resource manager bank")
 
     async def test_node_with_a_quorum_is_preferred_to_earlier_ones_without(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(0, False), BackupNode(104, True))

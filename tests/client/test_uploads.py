@@ -21,7 +21,7 @@ from txvbcast.config import PluginConfig
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError
 from txvbcast.interfaces import Tx
 from txvbcast.node.submissions import Submissions
-from txvbcast.wire.external_messages import CHUNK_BYTES, Offer, decode_state_message, state_manager
+from txvbcast.wire.external_messages import CHUNK_BYTES, Chunk, decode_state_message, state_manager
 from txvbcast.wire.problems import FailureCode
 
 #: The steps of an upload, as ``UploadCase.reached`` names them. A chunk is named by its number.
@@ -76,8 +76,9 @@ class UploadCase(ClientCase):
     flavour = ""
     mode = "2pc"
 
-    async def begin(self) -> None:
-        """Start the nodes and the instance."""
+    async def begin(self, first_attempts: int = 0) -> None:
+        """Start the nodes and the instance. By default, it uploads only when the outbox exceeds ``keep``."""
+        self.patch(external_manager, "FIRST_ATTEMPTS", first_attempts)
         self.obstacles: dict[object, SubmissionError | None] = {}
         self.reached: list[object] = []
         self.held: list[Callable[[], object]] = []
@@ -95,7 +96,7 @@ class UploadCase(ClientCase):
         if labels[0].rm != state_manager(Tally.name):
             return proceed()
         message = decode_state_message(payloads[0])
-        step = OFFER if isinstance(message, Offer) else message.place
+        step = message.place if isinstance(message, Chunk) else OFFER
         self.reached.append(step)
         if step not in self.obstacles:
             return proceed()
@@ -163,6 +164,23 @@ class UploadCase(ClientCase):
 
 class UploadChecks:
     """The tests with one node, for every client."""
+
+    async def test_first_snapshot_follows_the_first_transaction_and_reaches_a_new_instance(self) -> None:
+        await self.begin(first_attempts=1)
+        await self.commit()
+        await self.until(lambda: self.manager.has_snapshot)
+        await self.serve(new := Tally())
+        await self.commit()
+        await self.until(lambda: new.seqs == self.seqs)
+        self.assertEqual((self.tally.snapshots, self.tally.restores, new.restores), (1, 0, 1))
+
+    async def test_instance_that_may_not_upload_the_first_snapshot_keeps_serving(self) -> None:
+        await self.begin(first_attempts=1)
+        self.obstacles[OFFER] = Forbidden("no")
+        await self.commit()
+        await self.until(lambda: self.reached)
+        await self.commit(count=3)
+        self.assertNoResult(self.serving)
 
     async def test_instance_votes_and_applies_whatever_keeps_its_offer_or_chunk_from_committing(self) -> None:
         await self.begin()

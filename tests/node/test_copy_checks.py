@@ -119,6 +119,68 @@ class BackupTests(CopyCheckCase):
         self.assertEqual(self.calls("checksum"), [1] * 3)
 
 
+class NotComparedTests(CopyCheckCase):
+    def not_compared(self, node=3, is_forced=False, limit_s=5.0):
+        self.assertEqual(self.finish(wait := self.request(node, is_forced), limit_s=limit_s), [""])
+        return wait.not_compared()
+
+    def test_backup_of_any_node_is_compared_while_another_has_the_same_rows(self):
+        self.assertEqual([self.not_compared(node) for node in (1, 2, 3)], [()] * 3)
+        self.databases[2].held.add("compute")
+        self.assertEqual([self.not_compared(node) for node in (1, 3)], [()] * 2)
+        self.databases[2].release()
+        self.take_down(2)
+        self.assertEqual([self.not_compared(node) for node in (1, 3)], [()] * 2)
+
+    def test_only_the_node_with_another_schema_is_not_compared(self):
+        for odd in (1, 3):
+            self.setUp()
+            self.assertEqual(self.not_compared(odd), ())
+            self.databases[odd].columns = "other"
+            self.damage(odd)
+            self.assertEqual((self.not_compared(odd), self.not_compared(2)), (("table",), ()))
+
+    def test_failed_scans_leave_a_backup_uncompared_unless_two_remain(self):
+        for nodes, expected in ((3,), ("table",)), ((1,), ()), ((1, 2), ("table",)), ((1, 2, 3), ("table",)):
+            for node, database in self.databases.items():
+                database.failing = {"compute"} if node in nodes else set()
+            self.assertEqual(self.not_compared(), expected, nodes)
+
+    def test_earlier_comparison_does_not_count_after_slow_scans(self):
+        self.patch(copy_checks, "PATIENCE_S", 2.0)
+        self.assertEqual(self.not_compared(), ())
+        for node in (1, 2):
+            self.databases[node].held.add("compute")
+        self.assertEqual(self.not_compared(), ("table",))
+
+    def test_backup_without_a_check_is_not_compared(self):
+        self.assertEqual(self.not_compared(is_forced=True), ("table",))
+        self.driver(3).reconfigure(attrs.evolve(self.driver(3).config, check_interval_s=0.0))
+        self.assertEqual(self.not_compared(), ("table",))
+
+
+class SingleNodeTests(CopyCheckCase):
+    nodes = 1
+
+    def test_only_copy_needs_no_comparison(self):
+        self.finish(wait := self.request(1))
+        self.assertEqual(wait.not_compared(), ())
+
+
+class WitnessTests(CopyCheckCase):
+    nodes = 2
+
+    def test_backup_of_a_witness_is_not_compared(self):
+        self.databases[3] = self.make_database(3)
+        change = ChangeMember(MemberChange.ADD, 3, "node3", "127.0.0.1:8403", Role.WITNESS)
+        self.assertIsNone(self.outcome(self.world.change_member(1, change)))
+        self.until(self.world.settled)
+        self.finish(data := self.request(1), limit_s=5.0)
+        self.world.run(1.0)
+        self.finish(witness := self.request(3))
+        self.assertEqual((data.not_compared(), witness.not_compared()), ((), ("table",)))
+
+
 class PairTests(CopyCheckCase):
     nodes = 2
 

@@ -31,7 +31,8 @@ class RollbackTests(UpgradeCase):
                 self.restart(k, ROOT, has_hold=k == HOLDER)
             self.assertRegex(self.hosts[1].run("vbcast doctor").stdout, f"{HOLD.strip()} on node{HOLDER} withholds")
             backed_up = self.load.committed()
-            self.assertNotIn("Warning", self.hosts[1].run(BACKUP).stderr)
+            # The hold also withholds the first snapshots.
+            self.assertRegex(self.hosts[1].run(BACKUP).stderr, r"(?m)^Warning: any initial data of external [^;]*$")
             self.join()
             for k in HOLDER, JOINED, 1, 2:
                 self.restart(k, self.released, has_hold=False)

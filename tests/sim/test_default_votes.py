@@ -9,6 +9,7 @@ from tests.embedded_case import Register
 from tests.simulation.machines.loop_client import SimLoopClient
 from tests.simulation.world import World
 from txvbcast.builtin import loader
+from txvbcast.builtin.external.first_uploads import FirstUploadMonitor
 from txvbcast.builtin.external.guest_monitor import GuestMonitor
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.config import PluginConfig
@@ -60,7 +61,9 @@ class Hosting(SimObserver):
         world.further_managers = self.make_managers
 
     def on_life(self, node):
-        GuestMonitor([each for each in node.managers if isinstance(each, ExternalManager)], node.clock)
+        managers = [each for each in node.managers if isinstance(each, ExternalManager)]
+        GuestMonitor(managers, node.clock)
+        FirstUploadMonitor(managers, node.driver, node.clock)
 
 
 class ExternalCase(SynchronousTestCase):

@@ -14,12 +14,13 @@ from tests.sim.test_default_votes import ExternalCase, external
 from tests.simulation.bookings.copies import Instance
 from txvbcast.builtin.external import guest_monitor, votes
 from txvbcast.builtin.external.manager import ExternalManager
+from txvbcast.client import external_manager
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.core.transactions import coordinator, routing, submission_queues
 from txvbcast.core.transactions.instance_votes import DEADLINE_SPREAD_S, PROBE_INTERVAL_S
 from txvbcast.errors import Aborted, Committed, Overloaded, Vetoed
 from txvbcast.sim.base.violations import Violation
-from txvbcast.wire.messages import Instances, Mode
+from txvbcast.wire.messages import Instances, Mode, Vote
 
 TIMEOUT_S = 3.0
 #: A transaction that waits for nothing commits within this time.
@@ -57,6 +58,10 @@ class Call:
 
 
 class InstanceCase(ExternalCase):
+    def create(self, *arguments, **options):
+        self.patch(external_manager, "FIRST_ATTEMPTS", 0)  # its snapshot would add to the delays that the tests measure
+        super().create(*arguments, **options)
+
     def instance(self, home, on_commit=None):
         addresses = list(dict.fromkeys([self.links.addresses[home - 1], *self.links.addresses]))
         self.numbers = getattr(self, "numbers", 0) + 1
@@ -266,6 +271,37 @@ class GuestTests(InstanceCase):
         self.assertLessEqual(Counter(instance.manager.applied), Counter(instance.manager.asked))
 
 
+class AbsentVoterTests(InstanceCase):
+    def propose(self, node_id, *payloads):
+        """Return a node's coordinator, and a flight for each payload, on which no other member has voted yet."""
+        proposer = self.world.nodes[node_id].driver.replica.coordinator
+        for payload in payloads:
+            self.begin(payload, node_id)
+            self.world.run(0.00001)
+        return proposer, [each.core for each in proposer.in_progress.values()]
+
+    def test_member_that_other_coordinators_need_not_wait_for_confirms_nothing(self):
+        self.start()
+        self.announce(3)
+        self.world.run(0.5)
+        proposer, (core,) = self.propose(1, b"yes")
+        proposer.on_vote(3, Vote(core.flight.id, confirmed=(0,)))
+        self.assertEqual(core.confirmed, set())
+
+    def test_stand_in_master_counts_only_its_own_instance(self):
+        self.start()
+        self.instance(3)
+        for node_id in (1, 2, 3):
+            self.world.nodes[node_id].driver.absences.begin("snapshot", 20.0)
+            self.world.run(0.3)
+        self.world.run(1.0)
+        self.assertEqual((self.world.master(), len(self.world.nodes[3].driver.view.dispatched_table.normal)), (3, 0))
+        self.assert_prompt(self.begin(node_id=3))
+        proposer, (core,) = self.propose(3, b"yes")
+        proposer.on_vote(1, Vote(core.flight.id, confirmed=(0,)))
+        self.assertEqual(core.confirmed, set())
+
+
 class LateGuestTests(InstanceCase):
     def write(self, count, writers=8, veto_every=0):
         """Submit ``count`` transactions, each as soon as one of the writers is free, and check their results."""
@@ -287,6 +323,21 @@ class LateGuestTests(InstanceCase):
     def test_vetoes_of_a_guest_delay_no_concurrent_transaction(self):
         self.start(config=limited(flights=2))  # so that new transactions share flights with those that are resent
         self.guest(3)
+        mixed, propose = [], coordinator.CoordinatedFlight.propose
+
+        def record(core, waited):
+            mixed.append(len({label.instances for label in core.flight.labels}) > 1)
+            return propose(core, waited)
+
+        self.patch(coordinator.CoordinatedFlight, "propose", record)
+        self.assertLess(self.write(150, veto_every=7), PROMPT_S)
+        self.assertFalse(any(mixed))  # a slow guest's vote on one part of a flight would wait for the other
+
+    def test_vetoes_of_a_guest_that_was_late_once_delay_no_concurrent_transaction(self):
+        self.start(config=limited(flights=2))
+        self.guest(3).pause(1.0)
+        self.write(1)
+        self.write(1)
         self.assertLess(self.write(150, veto_every=7), PROMPT_S)
 
     def test_wait_for_a_paused_guest_ends_when_an_instance_can_vote_at_its_home(self):

@@ -16,6 +16,7 @@ from txvbcast.builtin.external import upload_monitor
 from txvbcast.builtin.external.manager import ExternalManager
 from txvbcast.builtin.external.snapshot import FULL_FACTOR, STALLED_UPLOADS_MAX
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
+from txvbcast.client import external_manager
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.interfaces import Tx
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
@@ -69,6 +70,7 @@ class OverloadTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.usual_check_s, self.check_s = upload_monitor.UPLOAD_CHECK_S, 5.0
         self.patch(upload_monitor, "UPLOAD_CHECK_S", self.check_s)
+        self.patch(external_manager, "FIRST_ATTEMPTS", 0)  # these tests count the uploads that trim the outbox
         self.links, hosting = ClientLinks(Random(1), ClientConditions()), Hosting()
         config = attrs.evolve(ProtocolConfig(1, ()), limits=LimitsConfig(pending=PENDING_MAX))
         self.world = World(1, 1, config=config, observers=[hosting, self.links])

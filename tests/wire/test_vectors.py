@@ -26,6 +26,8 @@ SENDER = 3
 _LINE_BYTES = 32
 #: Fields that have vectors of their own, so that the released maximum vectors keep their bytes.
 LATER_FIELDS = {
+    "AskWork.offers_first",
+    "AskWork.skips_first",
     "AbsenceOver.outcome",
     "AbsenceTraits.snapshot",
     "ClientHello.wants_applied",
@@ -99,6 +101,8 @@ LATER_FIELDS = {
     "Vote.writes",
     "Welcome.applied",
     "Withdraw.retry",
+    "Work.is_first",
+    "Work.wants_first",
 }
 
 

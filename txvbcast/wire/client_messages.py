@@ -526,6 +526,8 @@ class AskWork(msgspec.Struct, frozen=True):
     :ivar guest: whether the external manager's home is another node.
     :ivar required_mode: the weakest mode that the external manager accepts. The query fails unless the node is
         configured to require at least that mode.
+    :ivar offers_first: true if the external manager may be asked for the first snapshot.
+    :ivar skips_first: true if it cannot restore the first snapshot, and needs all transactions instead.
     """
 
     query: Positive
@@ -537,6 +539,8 @@ class AskWork(msgspec.Struct, frozen=True):
     pieces: Count = 0
     guest: bool = False
     required_mode: Mode = Mode.BROADCAST
+    offers_first: bool | msgspec.UnsetType = msgspec.UNSET
+    skips_first: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class TxName(msgspec.Struct, frozen=True):
@@ -565,6 +569,8 @@ class Work(msgspec.Struct, frozen=True):
     :ivar performed: the committed transactions to apply.
     :ivar asked: the transactions to vote on with :class:`CastVotes`.
     :ivar state_above: if not 0, the node retains more than this many bytes, and the manager may offer a snapshot.
+    :ivar wants_first: true if the nodes have no snapshot, and the manager may offer the first one.
+    :ivar is_first: true if ``pieces`` belong to the first snapshot, which replaces no transaction.
     """
 
     query: Positive
@@ -578,6 +584,8 @@ class Work(msgspec.Struct, frozen=True):
     performed: tuple[ExternalTx, ...] = ()
     asked: tuple[ExternalTx, ...] = ()
     state_above: Count = 0
+    wants_first: bool | msgspec.UnsetType = msgspec.UNSET
+    is_first: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProgramVote(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.security.access import NOBODY, AuthContext, Trust
 from txvbcast.security.users import Token, User
+from txvbcast.wire.backup_caveats import BackupCaveats
 from txvbcast.wire.kv import put_payload
 
 GET = b"GET /v1/backup HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -49,6 +50,7 @@ class FakeWait:
     def __init__(self) -> None:
         self.readiness: Iterator[bool] = iter(())
         self.is_comparing = False
+        self.weaknesses = BackupCaveats()
         self.dumped_bytes, self.has_fallback, self.stall_s, self.risk = 0, True, 0.0, ""
 
     def is_over(self) -> bool:
@@ -60,6 +62,9 @@ class FakeWait:
 
     def warning(self) -> str:
         return self.risk
+
+    def caveats(self) -> BackupCaveats:
+        return self.weaknesses
 
 
 class BackupTests(HttpCase):
@@ -86,7 +91,7 @@ class BackupTests(HttpCase):
         self.is_forced = is_forced
         return self.wait
 
-    def begin(self, without_quorum: bool) -> FakeBackup:
+    def begin(self, without_quorum: bool, caveats: BackupCaveats) -> FakeBackup:
         self.without_quorum = without_quorum
         self.begun.append(FakeBackup(self.chunks))
         return self.begun[-1]
@@ -132,6 +137,12 @@ class BackupTests(HttpCase):
         self.wait.readiness, self.wait.risk = repeat(False), "old\r\nX: y"
         code, body, headers = await self.ask("GET", "/v1/backup?force=true")
         self.assertEqual((code, body, headers.getRawHeaders("vbcast-warning")), (200, b"onetwo", [r"old\r\nX: y"]))
+
+    async def test_backup_with_caveats_needs_no_force_and_has_a_warning(self) -> None:
+        self.wait.weaknesses = BackupCaveats(not_compared=("seats",))
+        code, body, headers = await self.ask("GET", "/v1/backup")
+        self.assertEqual((code, body), (200, b"onetwo"))
+        self.assertIn("seats was not compared", headers.getRawHeaders("vbcast-warning")[0])
 
     async def test_waiting_backup_takes_a_slot_until_its_client_disconnects(self) -> None:
         self.wait.readiness = repeat(False)

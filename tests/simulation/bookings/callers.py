@@ -77,9 +77,9 @@ class Callers(SimObserver):
         self.seat += 1
         return self.seat
 
-    def buy_patiently(self, seat: int, node_id: int) -> None:
+    def buy_patiently(self, seat: int, node_id: int, mode: Mode | None = None) -> None:
         """Begin a request whose first attempt goes to the given node, and has the longest timeout."""
-        self._begin(seat, f"buyer-{len(self._check.requests) + 1}", node_id, is_patient=True)
+        self._begin(seat, f"buyer-{len(self._check.requests) + 1}", node_id, is_patient=True, mode=mode)
 
     def pay_patiently(self, node_id: int, mode: Mode) -> None:
         """Begin a payment whose first attempt goes to the given node in the given mode, with the longest timeout."""

@@ -44,6 +44,8 @@ class Contests(SimObserver):
         self._opening = [] if options.strikes else [kind for kind in races for _ in range(OPENING[kind])]
         if options.group_commit and not options.strikes:
             self._opening += MASTER_PAUSES * ["master_paused"]
+        if options.hosting is Hosting.EXTERNAL and options.default_votes and not options.strikes:
+            self._opening += 3 * ["instances_left"]
         self._votes = 0
         self._armed: list[tuple[int, str]] = []  # each strike, with the number of the vote that triggers it
         self._coordinator = 1

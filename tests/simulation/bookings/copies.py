@@ -13,9 +13,10 @@ from twisted.python.failure import Failure
 from tests.simulation.bookings.checks import BookingCheck
 from tests.simulation.bookings.groups import GroupedBookings
 from tests.simulation.bookings.history import PAYMENTS, SEATS
-from tests.simulation.bookings.managers import BookingManager, ExternalPayments, ExternalSeats, SeatStore
+from tests.simulation.bookings.managers import BookingManager, ExternalPayments, ExternalSeats, RequiredSeats, SeatStore
 from tests.simulation.bookings.options import BookingOptions, Hosting
 from tests.simulation.machines.loop_client import SimLoopClient
+from txvbcast.builtin.external.first_uploads import FirstUploadMonitor
 from txvbcast.builtin.external.grace import ReturnGrace
 from txvbcast.builtin.external.guest_monitor import GuestMonitor
 from txvbcast.builtin.external.upload_monitor import UploadMonitor
@@ -139,7 +140,8 @@ class ManagerCopies(SimObserver):
             return [BookingManager(SEATS, self._check)]
         if options.hosting is Hosting.KV_STORE:
             return [SeatStore(self._check)]
-        external = ExternalSeats(SEATS, options.keep_bytes, options.away_waits, options.guests_vote)
+        kind = ExternalSeats if options.default_votes else RequiredSeats
+        external = kind(SEATS, options.keep_bytes, options.away_waits, options.guests_vote)
         external.work_bytes = options.work_bytes
         return [external, external.state]
 
@@ -153,10 +155,13 @@ class ManagerCopies(SimObserver):
                 driver = node.driver
                 self._graces[node] = ReturnGrace([manager.votes], driver.events, node.clock, driver.view.state)
                 UploadMonitor([manager.state], node.clock)  # it ends with the node's clock
+                FirstUploadMonitor([manager], driver, node.clock)
+                GuestMonitor([manager], node.clock)
                 if node.node_id not in self._instances:
                     self._start(node.node_id, BookingManager(SEATS, self._check))
             elif isinstance(manager, ExternalPayments):
                 UploadMonitor([manager.state], node.clock)
+                FirstUploadMonitor([manager], node.driver, node.clock)
                 GuestMonitor([manager], node.clock)
 
     def on_stop(self, node: SimNode) -> None:
@@ -188,6 +193,8 @@ class ManagerCopies(SimObserver):
         addresses = [f"tcp:{ADDRESS.format(each)}" for each in dict.fromkeys([home, *self.world.disks])]
         instance = self._instances[home] = Instance(next(self._numbers), self._links, addresses, manager)
         self._place(manager, home, instance.clock)
+        if self._options.default_votes:
+            manager.required_mode = "broadcast"
 
         def stopped(failure: Failure) -> None:
             self.world.violated(Violation(f"the instance of node {home} stopped: {failure.getTraceback()}"))

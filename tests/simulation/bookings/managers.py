@@ -90,7 +90,11 @@ class BookingManager(SimManager):
 
 
 class ExternalSeats(ExternalManager):
-    """The node's side of an external :class:`BookingManager`."""
+    """The node's side of an external :class:`BookingManager` that sells seats."""
+
+
+class RequiredSeats(ExternalSeats):
+    """The node's side of an external seller whose vote is required."""
 
     required_mode = "2pc"
 

@@ -32,6 +32,7 @@ class BookingOptions:
     :ivar payment_rate: the number of payments per second. They never conflict, and fill the deduplication table.
     :ivar group_commit: whether the managers of :mod:`~tests.simulation.bookings.groups` replace those in the process.
     :ivar external_payments: whether :mod:`~tests.simulation.bookings.payments` has the manager for payments.
+    :ivar default_votes: whether external sellers require no vote, so that most seats get a default vote.
     :ivar reports_writes: whether sellers in the process report :mod:`~tests.simulation.bookings.writes` in their votes.
     """
 
@@ -50,6 +51,7 @@ class BookingOptions:
     group_commit: bool = False
     external_payments: bool = False
     reports_writes: bool = False
+    default_votes: bool = False
 
     @classmethod
     def draw(cls, random: Random) -> BookingOptions:
@@ -63,6 +65,7 @@ class BookingOptions:
             keep_bytes=random.choice([3000, KEEP_BYTES, KEEP_BYTES]),
             external_payments=Random(hash(random.getstate()[1])).random() < 0.4,  # leaves the other draws as they are
             reports_writes=Random(hash(random.getstate()[1]) + 1).random() < 0.5,
+            default_votes=Random(hash(random.getstate()[1]) + 2).random() < 0.4,
         )
         if random.random() < 0.5:
             return options

@@ -35,6 +35,7 @@ class Races:
         self._copies = copies
         self.kinds: dict[str, Callable[[], None]] = {
             "host_evacuated": self._evacuate,
+            "instances_left": self._lose_instances,
             "instances_replaced": self._replace_instances,
             "master_paused": self._pause_master,
             "stand_in_changed": self._change_stand_in,
@@ -57,6 +58,17 @@ class Races:
         for node_id in world.present:
             self._later(own_vote_s + spread_s * random.random(), self._strikes.announce, node_id, absent_s)
         world.run(absent_s)
+
+    def _lose_instances(self) -> None:
+        """Ask all nodes for the same seat, and stop their instances after their own votes, as the proposals cross."""
+        world, random = self._world, self._random
+        seat, stall_s = self._callers.new_seat(), random.choice([0.1, 0.3]) * world.config.heartbeat.timeout_s
+        for pair in combinations(world.present, 2):
+            world.network.clog(*pair, world.clock.seconds() + stall_s)
+        for node_id in world.serving:
+            self._callers.buy_patiently(seat, node_id, Mode.BROADCAST)
+            self._later(random.uniform(0.2, 1.1) * stall_s, self._copies.restart_instance, node_id, stall_s, True)
+        world.run(3 * stall_s)
 
     def _replace_instances(self) -> None:
         """Sell seats, restart all instances without their data, and ask for the last seats while they catch up."""

@@ -1,4 +1,4 @@
-"""The latest snapshot uploaded by an external resource manager, for clients that are too far behind."""
+"""The latest snapshot uploaded by an external resource manager, for clients that are new or too far behind."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -11,11 +11,14 @@ from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
 from txvbcast.wire.external_messages import (
     STATE_BYTES_MAX,
     Chunk,
+    FirstOffer,
     Offer,
     Resumption,
+    Withdrawal,
     decode_state_message,
     state_manager,
 )
+from txvbcast.wire.levels import FIRST_SNAPSHOT_LEVEL
 
 #: Another client may take over an upload once the outbox has grown by this multiple of ``keep_bytes``.
 UPLOAD_GRACE_FACTOR: Final = 1
@@ -28,6 +31,7 @@ STALLED_UPLOADS_MAX: Final = 3
 _ACCEPTED: Final = b"1"
 _NOT_WANTED: Final = b""
 _UPLOADER_KEY: Final = "giver"
+_FIRST_UPLOADER_KEY: Final = "first_giver"
 _RESUMED_KEY: Final = "resumed"
 
 
@@ -47,13 +51,18 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ExternalSnapshot:
     """Stores the snapshot that an external resource manager's client uploads, one chunk per transaction.
 
-    Once a snapshot is complete, the transactions that it covers can be dropped from the outbox.
+    Once a snapshot is complete, the transactions that it covers can be dropped from the outbox. The **first
+    snapshot** is an exception. It only carries the manager's initial data, which is in no transaction, to backups and
+    new clients. The outbox stays whole, so that a client that has begun never needs to restore it.
 
     :param keep_bytes: the outbox size above which this node asks for a snapshot.
-    :ivar seq: the last log entry that the snapshot covers, or 0 if there is no snapshot.
-    :ivar chunks: the snapshot's data.
+    :ivar seq: the last log entry that the snapshot covers, or 0 if there is none apart from the first.
+    :ivar first_seq: the last log entry that the first snapshot covers, or 0 if there is none or it has been replaced.
+    :ivar chunks: the data of either snapshot.
     :ivar resumed_seq: the seq of the latest :class:`.Resumption`, or 0.
     :ivar on_accepted: called with an upload's ID when its offer is accepted.
+    :ivar on_withdrawn: called when the upload of the first snapshot is withdrawn.
+    :ivar level: returns the feature level that the applied log has reached.
     :ivar is_discarded: returns whether a position lies in a gap of the log. A snapshot at that position is declined.
     """
 
@@ -63,19 +72,23 @@ class ExternalSnapshot:
     def __init__(self, rm: str, keep_bytes: int, outbox: ExternalOutbox) -> None:
         self.name = state_manager(rm)
         self.applied_seq = 0
-        self.seq = 0
+        self.seq = self.first_seq = 0
         self.chunks: list[bytes] = []
         self.resumed_seq = 0
         self.keep_bytes = keep_bytes
         self.on_accepted: Callable[[str], None] = lambda upload: None
         self.is_discarded: Callable[[int], bool] = lambda seq: False
+        self.on_withdrawn: Callable[[], None] = lambda: None
+        self.level: Callable[[], int] = lambda: 0
         self._outbox = outbox
         self._uploader = ""
+        self._is_uploading_first = False
         self._begun_at_bytes = 0
         self._incoming_seq = 0
         self._incoming: list[bytes] = []
         self._changed: dict[str, SnapshotRow | None] = {}
-        # These two are local to this node, so they must not affect what is applied.
+        # These are local to this node, so they must not affect what is applied.
+        self._restarts = 0  # the number of withdrawals and restores, after which the clients are asked again
         self._checked_progress = ("", 0)
         self._stalled: set[str] = set()  # the uploads that have stalled on a full outbox since the last snapshot
 
@@ -88,7 +101,27 @@ class ExternalSnapshot:
         """Return whether a client should upload a new snapshot, given an outbox limit of ``keep_bytes``."""
         kept_bytes = self.kept_bytes
         is_late = kept_bytes > self._begun_at_bytes + UPLOAD_GRACE_FACTOR * keep_bytes
-        return kept_bytes > keep_bytes and (not self._uploader or is_late)
+        return kept_bytes > keep_bytes and (not self._uploader or self._is_uploading_first or is_late)
+
+    @property
+    def covered_seq(self) -> int:
+        """The last log entry that :attr:`chunks` cover, or 0 if there is no snapshot at all."""
+        return self.seq or self.first_seq
+
+    @property
+    def is_first_wanted(self) -> bool:
+        """Whether a client should upload the first snapshot."""
+        return not (self.covered_seq or self._uploader) and self.kept_bytes > 0 and self.level() >= FIRST_SNAPSHOT_LEVEL
+
+    @property
+    def is_uploading(self) -> bool:
+        """Whether an offer has been accepted, and its snapshot is not complete."""
+        return bool(self._uploader)
+
+    @property
+    def first_upload(self) -> tuple[str, int] | None:
+        """The ID of the upload of the first snapshot and the number of its chunks, or None if none is in progress."""
+        return (self._uploader, len(self._incoming)) if self._is_uploading_first else None
 
     @property
     def round(self) -> object:
@@ -96,7 +129,7 @@ class ExternalSnapshot:
 
         It is used to avoid asking a client for a snapshot again when nothing has changed.
         """
-        return self.seq, self._uploader
+        return self.seq, self._uploader, self._restarts if self.is_first_wanted else None
 
     @property
     def is_full(self) -> bool:
@@ -124,13 +157,20 @@ class ExternalSnapshot:
         """Do nothing, because :meth:`prepare` reserves nothing."""
 
     def commit(self, tx: Tx) -> bytes:
-        """Apply a client's offer to upload a snapshot, a chunk of that snapshot, or a node's resumption.
+        """Apply a client's offer to upload a snapshot, a chunk of that snapshot, a withdrawal or a resumption.
 
         The result is non-empty if it was accepted.
         """
         match decode_state_message(tx.payload):
             case Offer(giver, keep_bytes) if self.is_wanted(keep_bytes):
-                return self._begin(giver)
+                return self._begin(giver, is_first=False)
+            case FirstOffer(giver) if giver and self.is_first_wanted:
+                return self._begin(giver, is_first=True)
+            case Withdrawal(giver) if self._is_uploading_first and giver == self._uploader:
+                self._end_upload()
+                self._restarts += 1
+                self.on_withdrawn()
+                return _ACCEPTED
             case Chunk() as chunk if self._fits(chunk) and chunk.seq < tx.seq and not self.is_discarded(chunk.seq):
                 return self._add_chunk(chunk)
             case Resumption():
@@ -138,13 +178,26 @@ class ExternalSnapshot:
                 return _ACCEPTED
         return _NOT_WANTED
 
-    def _begin(self, uploader: str) -> bytes:
-        self._forget("coming", self._incoming)
-        self._incoming = []
-        self._uploader, self._begun_at_bytes = uploader, self.kept_bytes
-        self._changed[_UPLOADER_KEY] = SnapshotRow(self._begun_at_bytes, uploader.encode())
+    @property
+    def _uploader_key(self) -> str:
+        return _FIRST_UPLOADER_KEY if self._is_uploading_first else _UPLOADER_KEY
+
+    @property
+    def _prefix(self) -> str:
+        return "first" if self.first_seq else "state"
+
+    def _begin(self, uploader: str, is_first: bool) -> bytes:
+        if self._uploader:
+            self._end_upload()
+        self._uploader, self._is_uploading_first, self._begun_at_bytes = uploader, is_first, self.kept_bytes
+        self._changed[self._uploader_key] = SnapshotRow(self._begun_at_bytes, uploader.encode())
         self.on_accepted(uploader)
         return _ACCEPTED
+
+    def _end_upload(self) -> None:
+        self._forget("coming", self._incoming)
+        self._changed[self._uploader_key] = None
+        self._uploader, self._is_uploading_first, self._incoming = "", False, []
 
     def _fits(self, chunk: Chunk) -> bool:
         """Return whether ``chunk`` is the next expected chunk of the current upload."""
@@ -162,11 +215,11 @@ class ExternalSnapshot:
 
     def _replace(self) -> None:
         """Make the completed upload the current snapshot."""
-        self._forget("state", self.chunks)
-        self._forget("coming", self._incoming)
-        self.seq, self.chunks, self._incoming = self._incoming_seq, self._incoming, []
-        self._changed |= {_key("state", index): SnapshotRow(self.seq, data) for index, data in enumerate(self.chunks)}
-        self._changed[_UPLOADER_KEY], self._uploader = None, ""
+        self._forget(self._prefix, self.chunks)
+        seq, self.chunks = self._incoming_seq, self._incoming
+        self.seq, self.first_seq = (0, seq) if self._is_uploading_first else (seq, 0)
+        self._end_upload()
+        self._changed |= {_key(self._prefix, index): SnapshotRow(seq, data) for index, data in enumerate(self.chunks)}
         self._stalled.clear()
 
     def _forget(self, which: str, chunks: list[bytes]) -> None:
@@ -189,18 +242,23 @@ class ExternalSnapshot:
 
     def all_rows(self) -> Iterator[tuple[str, SnapshotRow]]:
         """Return all current chunks, and the records of the upload in progress and of the latest resumption."""
-        rows = [(_UPLOADER_KEY, SnapshotRow(self._begun_at_bytes, self._uploader.encode()))] if self._uploader else []
+        upload = SnapshotRow(self._begun_at_bytes, self._uploader.encode())
+        rows = [(self._uploader_key, upload)] if self._uploader else []
         rows += [(_RESUMED_KEY, SnapshotRow(self.resumed_seq, b""))] if self.resumed_seq else []
-        for which, seq, chunks in (("state", self.seq, self.chunks), ("coming", self._incoming_seq, self._incoming)):
+        complete = self._prefix, self.covered_seq, self.chunks
+        for which, seq, chunks in (complete, ("coming", self._incoming_seq, self._incoming)):
             rows += [(_key(which, index), SnapshotRow(seq, data)) for index, data in enumerate(chunks)]
         return iter(rows)
 
     def restore_rows(self, rows: dict[str, SnapshotRow], seq: int) -> None:
         """Replace the snapshot and the upload in progress with ``rows``."""
-        uploader = rows.get(_UPLOADER_KEY, SnapshotRow(0, b""))
+        self._is_uploading_first = _FIRST_UPLOADER_KEY in rows
+        uploader = rows.get(self._uploader_key, SnapshotRow(0, b""))
         self._uploader, self._begun_at_bytes = uploader.data.decode(), uploader.number
         self._incoming_seq, self._incoming = _chunks("coming", rows)
-        self.seq, self.chunks = _chunks("state", rows)
+        (self.seq, chunks), (self.first_seq, first_chunks) = _chunks("state", rows), _chunks("first", rows)
+        self.chunks = chunks or first_chunks
+        self._restarts += 1
         self.resumed_seq = rows.get(_RESUMED_KEY, SnapshotRow(0, b"")).number
         self._changed = {}
         self._stalled.clear()
@@ -215,7 +273,7 @@ def _key(which: str, index: int) -> str:
 def _chunks(which: str, rows: dict[str, SnapshotRow]) -> tuple[int, list[bytes]]:
     """Return the seq and the ordered chunks of a stored snapshot.
 
-    :param which: the row key prefix: ``state`` for the complete snapshot, or ``coming`` for the upload in progress.
+    :param which: the row key prefix: ``state`` or ``first`` for a complete snapshot, or ``coming`` for an upload.
     """
     found = [rows[key] for key in sorted(rows) if key.startswith(f"{which} ")]
     return (found[0].number if found else 0), [row.data for row in found]

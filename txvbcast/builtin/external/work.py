@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec import UNSET
+
 from txvbcast.builtin.external.outbox import ExternalOutbox
 from txvbcast.builtin.external.registration import Registration
 from txvbcast.builtin.external.snapshot import ExternalSnapshot
@@ -11,8 +13,15 @@ from txvbcast.wire.client_messages import AskWork, TxName, Work
 WORK_BYTES: Final = 4 << 20
 
 
+def needs_snapshot(query: AskWork, outbox: ExternalOutbox, snapshot: ExternalSnapshot) -> bool:
+    """Return whether a client is too far behind for the outbox, or has applied nothing and may lack initial data."""
+    if snapshot.first_seq:
+        return not (query.applied or query.skips_first)
+    return query.applied < snapshot.seq and not outbox.reaches(query.applied)
+
+
 def snapshot_for(registration: Registration, query: AskWork, snapshot: ExternalSnapshot) -> Work:
-    """Return the next snapshot chunks for a client that is too far behind to catch up from the outbox."""
+    """Return the next snapshot chunks for a client that needs the snapshot."""
     begin = end = _begin(query, snapshot)
     size_bytes = 0
     while end < len(snapshot.chunks) and size_bytes < WORK_BYTES:
@@ -22,9 +31,10 @@ def snapshot_for(registration: Registration, query: AskWork, snapshot: ExternalS
         query=query.query,
         life=registration.life,
         applied=query.applied,
-        state_seq=snapshot.seq,
+        state_seq=snapshot.covered_seq,
         pieces=tuple(snapshot.chunks[begin:end]),
         more=end < len(snapshot.chunks),
+        is_first=bool(snapshot.first_seq) or UNSET,
     )
 
 
@@ -34,7 +44,7 @@ def starts_download(query: AskWork, snapshot: ExternalSnapshot) -> bool:
 
 
 def _begin(query: AskWork, snapshot: ExternalSnapshot) -> int:
-    return query.pieces if query.state_seq == snapshot.seq else 0
+    return query.pieces if query.state_seq == snapshot.covered_seq else 0
 
 
 def work_for(
@@ -55,12 +65,14 @@ def work_for(
         return None  # the decision would overtake an asynchronous prepare, whose reservation would then outlast it
     transactions, covered = outbox.since(query.applied, applied, bytes_max or WORK_BYTES)
     instructions, newest = registration.sendable(covered)
-    wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
+    is_full = snapshot.is_wanted(snapshot.keep_bytes)
+    is_first = not is_full and bool(query.offers_first) and snapshot.is_first_wanted
+    wants_snapshot = (is_full or is_first) and registration.round != (snapshot.round, is_first)
     is_behind = registration.life != query.life or query.applied < snapshot.seq
     if not (is_behind or registration.empty_responses or instructions or transactions or wants_snapshot):
         return None
     if wants_snapshot:
-        registration.round = snapshot.round
+        registration.round = snapshot.round, is_first
     registration.empty_responses = max(0, registration.empty_responses - 1)
     registration.was_sent_all = covered >= applied
     registration.sent = max(registration.sent, newest)
@@ -76,5 +88,6 @@ def work_for(
         ),
         performed=tuple(transactions),
         asked=tuple(instruction.vote.tx for instruction in instructions if not instruction.is_aborted),
-        state_above=snapshot.keep_bytes if wants_snapshot else 0,
+        state_above=snapshot.keep_bytes if wants_snapshot and is_full else 0,
+        wants_first=(wants_snapshot and is_first) or UNSET,
     )

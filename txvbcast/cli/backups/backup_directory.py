@@ -49,14 +49,17 @@ class BackupDirectory:
         """Return the files to delete, oldest first, now that the backup ``new`` is complete.
 
         They are ordered by seq, because a clock can go back. A file with a higher seq than ``new`` has data that the
-        cluster has lost, so it stays.
+        cluster has lost, so it stays. So does the newest one whose databases were compared, because all later ones may
+        have the same wrong rows.
         """
         if self._keep is None:
             return []
         series = self._series(new)
         found = {path: self._own_header(path) for path in self._paths_in(series) if path != self.path_of(new)}
         ranked = sorted((header.seq, path) for path, header in found.items() if header and header.seq <= new.seq)
-        return [path for _, path in ranked[: max(0, len(ranked) + 1 - self._keep)]]
+        compared = [path for _, path in ranked if (header := found[path]) and not header.caveats.not_compared]
+        spared = compared[-1:] if new.caveats.not_compared else []
+        return [path for _, path in ranked[: max(0, len(ranked) + 1 - self._keep)] if path not in spared]
 
     def _series(self, header: BackupHeader) -> str:
         """Return the part of the name that the backups of one host and one generation of a cluster share."""

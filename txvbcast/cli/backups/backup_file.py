@@ -10,7 +10,7 @@ import click
 
 from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
 from txvbcast.cli.backups.backup_origin import BackupOrigin
-from txvbcast.cli.backups.backup_report import as_of, header_details, quorum_warning
+from txvbcast.cli.backups.backup_report import as_of, header_details, header_warnings
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import BackupHeader
@@ -60,7 +60,7 @@ def read_backup(
 def describe(header: BackupHeader, from_etcd: EtcdImport | None, end: str = "") -> tuple[dict[str, Any], str]:
     """Describe what :func:`read_backup` has read, as JSON and as text."""
     if from_etcd is None:
-        return header_details(header), printable(as_of(header)) + end + quorum_warning(header)
+        return header_details(header), printable(as_of(header)) + end + header_warnings(header)
     return from_etcd.to_json(), "\n".join(map(printable, from_etcd.describe()))
 
 

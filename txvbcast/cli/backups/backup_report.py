@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import click
+from msgspec.structs import asdict
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.node.formats.backup_format import BackupHeader, Decode, unpack
@@ -41,13 +42,20 @@ def header_details(header: BackupHeader) -> dict[str, Any]:
     """Describe a backup as JSON."""
     details = {"seq": header.seq, "cluster": header.cluster_name, "cluster_id": header.cluster_id}
     stale = {"without_quorum": True} if header.without_quorum else {}
-    return {**details, "made_by": header.node_id, "made": header.made_unix_s, **stale}
+    caveats = {key: list(names) for key, names in asdict(header.caveats).items() if names}
+    return {**details, "made_by": header.node_id, "made": header.made_unix_s, **stale, **caveats}
 
 
 def as_of(header: BackupHeader) -> str:
     """Describe a backup's cluster, position and time."""
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.made_unix_s))
     return f"cluster {header.cluster_name} as of seq {header.seq}, backed up from node {header.node_id} at {made}"
+
+
+def header_warnings(header: BackupHeader) -> str:
+    """Return a further line for each weakness that a backup has recorded."""
+    lines = (printable(f"Warning: {warning}.") for warning in header.caveats.warnings())
+    return quorum_warning(header) + "".join(f"\n{line}" for line in lines)
 
 
 def quorum_warning(header: BackupHeader) -> str:

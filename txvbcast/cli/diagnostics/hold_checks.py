@@ -9,7 +9,12 @@ from txvbcast.wire.messages import LEVEL_MIN
 from txvbcast.wire.status import NodeStatus
 
 #: What a cluster lacks below each feature level above ``LEVEL_MIN``.
-FEATURES: Final[Mapping[int, tuple[str, ...]]] = {19: ("the comparison of what SQL managers would write on each node",)}
+FEATURES: Final[Mapping[int, tuple[str, ...]]] = {
+    19: (
+        "the comparison of what SQL managers would write on each node",
+        "the initial data of external managers in backups",
+    )
+}
 
 
 def of_level_holds(status: NodeStatus) -> Iterator[Finding]:

@@ -61,12 +61,26 @@ class CopyChecks:
         return PATIENCE_S + self._dump_bytes() / SCAN_BYTES_PER_S
 
     @property
+    def names(self) -> set[str]:
+        """The managers whose databases have other copies to compare with. A witness learns them from the members."""
+        members = self._view.dispatched_table.members
+        if sum(row.role is not Role.WITNESS and row.has_joined for row in members) < 2:
+            return set()
+        if self._view.config.witness:
+            health, known = self._health, self._results.results
+            return {k for k in health.run_by_members() if database_id(k) in known or health.reports_initial_rows(k)}
+        calls = self._health.managers.databases.calls
+        return {name for name, each in calls.items() if each.manager.has_compared_database}
+
+    @property
     def is_possible(self) -> bool:
         """Whether checks are on and can commit, and another normal member has a database to compare with."""
         view, databases = self._view, self._health.managers.databases
         if not view.config.check_interval_s or view.no_quorum_reason or view.level_wait or databases.outage:
             return False
-        names = {name for name, calls in databases.calls.items() if calls.manager.has_compared_database}
+        if view.config.witness:
+            return False
+        names = self.names
         table, reported = view.dispatched_table, self._health.peer_managers()
         others = (k for k in table.normal if k != view.node_id and table[k].role is not Role.WITNESS)
         return any(names.intersection(reported.get(k, names)) for k in others)
@@ -108,6 +122,23 @@ class CopyChecks:
             return True
         return not report.pending and self._is_judged(results.own, seq)
 
+    def compared(self, seq: int) -> set[str]:
+        """Return the managers whose database the check at ``seq``, or a later one, has compared with another copy."""
+        results, me, report = self._results, self._view.node_id, self._view.check_report(seq)
+        scanned = {name for name, each in results.own.items() if each.seq >= seq}
+        checksums = {each.node_id: each.checksum for each in report.members}
+        own = checksums.pop(me, None)
+        if report.seq == self.latest()[0] and own is not None and own in checksums.values():
+            return scanned  # the one checksum of a check on demand covers the databases
+
+        def is_in_majority(name: str) -> bool:
+            result = results.results.get(database_id(name))
+            return bool(result and result.incomplete and result.incomplete.seq >= seq) and (
+                me in results.equal_majority(name)
+            )
+
+        return {name for name in scanned if results.is_compared(name, seq) or is_in_majority(name)}
+
     def _can_scan(self, node_id: int) -> bool:
         """Return whether a member takes part in checks. One with a new disk may still be normal, but awaits a copy."""
         table, link = self._view.dispatched_table, self._view.links.get(node_id)
@@ -126,9 +157,13 @@ class CopyChecks:
 
 
 class CheckWait:
-    """The wait of one copy for a check whose scan begins after its request. It needs no cancelling."""
+    """The wait of one copy for a check whose scan begins after its request. It needs no cancelling.
+
+    :ivar compared: the managers whose databases had been compared when the wait ended.
+    """
 
     def __init__(self, checks: CopyChecks) -> None:
+        self.compared: set[str] = set()
         self._checks = checks
         self._earlier_seq = checks.latest()[0]
         self._seq = 0  # of the check that serves this copy
@@ -137,7 +172,9 @@ class CheckWait:
 
     def is_over(self) -> bool:
         """Return whether the dump may begin. If not, start the check when that is due."""
-        self._is_over = self._is_over or not self._checks.is_possible or self._advance()
+        if not self._is_over and (not self._checks.is_possible or self._advance()):
+            self._is_over = True
+            self.compared = self._checks.compared(self._seq) if self._seq else set()
         return self._is_over
 
     def _advance(self) -> bool:
