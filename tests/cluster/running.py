@@ -24,6 +24,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
+from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.labels import INTERNAL_PREFIX, labels_of, requests
 from txvbcast.wire.messages import Entry
 
@@ -48,7 +49,7 @@ class Logged:
 
 
 def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
-    """Yield the clients' transactions in a log in order, except for those in fenced flights."""
+    """Yield the clients' transactions in a log in order, except for snapshot uploads and those in fenced flights."""
     since: dict[int, tuple[int, int]] = defaultdict(lambda: (0, 0))
     for entry in log:
         if entry.standing is not None:
@@ -61,7 +62,7 @@ def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
         items = enumerate(entry.flight.items)
         for label in labels_of(entry.flight):
             for request, (index, payload) in zip(requests((label,)), items, strict=False):
-                if not label.rm.startswith(INTERNAL_PREFIX):
+                if not label.rm.startswith(INTERNAL_PREFIX) and not label.rm.endswith(state_manager("")):
                     yield Logged((entry.seq, index), label.rm, payload, request.text if request is not None else None)
 
 
