@@ -68,6 +68,18 @@ class SumTests(unittest.SynchronousTestCase):
     def test_no_order_counts(self):
         self.assertEqual(sums(("v", 1, [2, 3]), ("w", 4)), sums(("w", 3), ("v", [4, 1], 2)))
 
+    def test_list_counts_as_it_was_when_its_statement_ran(self):
+        log, chunk = WriteLog(), [1]
+        log.add("w", chunk)
+        log.add("w", [chunk])
+        chunk[0] = 2
+        self.assertEqual(Basis(1, 0).advance(b"payload", log), sums(("w", 1), ("w", 1)))
+
+    def test_order_of_many_statements_does_not_count(self):
+        statements = [("w", number) for number in range(250)]
+        self.assertEqual(sums(*statements), sums(*reversed(statements)))
+        self.assertNotEqual(sums(*statements)[1], sums(("w", -1), *statements[1:])[1])
+
     def test_values_without_a_stable_form_do_not_count(self):
         loop = []
         loop.append(loop)

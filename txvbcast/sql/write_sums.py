@@ -6,7 +6,7 @@ A version that changes the form of any value must also change every basis, or it
 """
 
 import datetime
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from typing import Final
 from uuid import UUID
@@ -26,29 +26,44 @@ _NUMBER_MAX: Final = 10**_DIGITS_MAX
 _NUMBER_MIN: Final = -_NUMBER_MAX
 #: The contents of lists that are nested deeper do not count. A list may even contain itself.
 _DEPTH_MAX: Final = 8
+#: The most statements that a run keeps for later. More would only take memory.
+_PENDING_MAX: Final = 100
+_IMMUTABLE: Final = frozenset((int, str, bytes, float, bool, type(None)))
 
 
 class WriteLog:
     """The writing statements of one run of ``apply``, as two sums.
 
-    Each term is the square of a CRC. The sums of plain CRCs would often be equal for similar values.
+    Each term is the square of a CRC. The sums of plain CRCs would often be equal for similar values. The sums are
+    computed late, by :meth:`flush`, because the same work takes far longer between two calls of a database.
 
     :ivar statements: the sum over their texts, plus one for each parameter without a stable form. It is 0 if there are
         none.
     :ivar parameters: the sum over all other parameters.
     """
 
-    __slots__ = ("parameters", "statements")
+    __slots__ = ("_pending", "parameters", "statements")
 
     def __init__(self) -> None:
         self.statements = self.parameters = 0
+        self._pending: list[tuple[str, Sequence[object]]] = []
 
-    def add(self, sql: str, parameters: Iterable[object] | None) -> None:
+    def add(self, sql: str, parameters: Sequence[object] | None) -> None:
         """Record a statement that writes."""
-        crc = crc32(sql.encode("utf-8", "surrogatepass"))
-        self.statements += crc * crc + 1
-        if parameters:
-            self._add_values(parameters, _DEPTH_MAX)
+        values = tuple(parameters or ())
+        self._pending.append((sql, values))
+        if len(self._pending) >= _PENDING_MAX or not _IMMUTABLE.issuperset(map(type, values)):
+            self.flush()
+
+    def flush(self) -> None:
+        """Bring the sums up to date."""
+        values: list[object] = []
+        for sql, parameters in self._pending:
+            crc = crc32(sql.encode("utf-8", "surrogatepass"))
+            self.statements += crc * crc + 1
+            values += parameters
+        self._pending.clear()
+        self._add_values(values, _DEPTH_MAX)
 
     def _add_values(self, values: Iterable[object], depth: int) -> None:
         total = 0
@@ -78,6 +93,7 @@ class Basis:
     def advance(self, payload: bytes, writes: WriteLog) -> WriteSums | None:
         """Record the successful run of a payload, and return its checksums, or None if it has written nothing."""
         self._sum = total = (self._sum * _FACTOR + crc32(payload, 1)) % _MODULUS
+        writes.flush()
         if not writes.statements:
             return None
         return (total * _FACTOR + writes.statements) % _MODULUS, writes.parameters % _MODULUS
