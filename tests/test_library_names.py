@@ -4,6 +4,7 @@ import importlib
 import inspect
 import pkgutil
 import select
+import socket
 from collections.abc import Iterator
 
 import pymysql
@@ -76,6 +77,21 @@ class PrivateNameTests(unittest.SynchronousTestCase):
         connection = pymysql.connect(defer_connect=True)
         self.assertIsNone(connection._result)
         self.assertIs(MySQLResult(connection).unbuffered_active, False)
+
+    def test_pymysql_can_write_and_read_separately(self):
+        """A MariaDB batch sends several queries before it reads the first reply."""
+        connection = pymysql.connect(defer_connect=True)
+        own, peer = socket.socketpair()
+        with own, peer, own.makefile("rb") as connection._rfile:
+            connection._sock, connection._current_timeout = own, None
+            connection._write_bytes(b"queries")
+            self.assertEqual(peer.recv(100), b"queries")
+            for count in 3, 4:
+                peer.sendall(bytes([7, 0, 0, 1, 0, count, 0, 0, 0, 0, 0]))  # an OK packet with the sequence number 1
+                connection._next_seq_id = 1
+                connection._read_query_result()
+                result = connection._result
+                self.assertEqual((result.rows, result.affected_rows, result.description), (None, count, None))
 
     def test_protobuf_wraps_enums(self):
         self.assertEqual(dict(definitions())["AlarmType"].Name(1), "NOSPACE")

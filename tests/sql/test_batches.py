@@ -2,6 +2,7 @@
 
 import json
 import logging
+import socket
 from random import Random
 
 from twisted.internet import reactor
@@ -11,12 +12,14 @@ from twisted.python.failure import Failure
 from tests.polling import until
 from tests.sql.endless import ENDLESS, running_endless
 from tests.sql.random_programs import SCHEMAS, TABLES, Programs, draw_program
-from tests.sql.support import SOLD, SqlCase, Statements, for_dialects, rows_of
+from tests.sql.relay import Relay
+from tests.sql.support import SOLD, SqlCase, Statements, for_dialects, rows_of, statements
 from tests.tiers import FIRST_SEED, THOROUGH
 from txvbcast.interfaces import Tx, is_veto
 from txvbcast.sql import Veto, batch, batch_attempts, call_timer, group_database, supervisor
 from txvbcast.sql.batch import Batch
 from txvbcast.sql.faults import Fault
+from txvbcast.sql.mariadb import MariadbSession
 from txvbcast.sql.rehearsal import Rehearsal
 from txvbcast.wire.messages import Mode
 
@@ -48,6 +51,10 @@ class Sales(Statements):
         return repr(cursor.execute(ending).fetchall()).encode()
 
 
+class Scripts(Statements):
+    group_commit = True
+
+
 def sale(seat, ending="", owner="ann"):
     return json.dumps([str(seat), owner, ending]).encode()
 
@@ -60,9 +67,9 @@ class BatchCase(SqlCase):
         self.no_pauses = self.patch(batch_attempts, "PAUSE_FACTOR_MAX", 0)
         self.trips, send = [], Batch._send
 
-        def count_trip(batch, wanted):
+        def count_trip(batch):
             self.trips.append(len(batch._queue))
-            return send(batch, wanted)
+            return send(batch)
 
         self.patch(Batch, "_send", count_trip)
 
@@ -257,7 +264,7 @@ class RoundTrips(BatchCase):
 
 
 @for_dialects(globals(), "mariadb")
-class CompoundStatements(BatchCase):
+class Pipelines(BatchCase):
     async def test_batch_respects_the_limit_on_packets(self):
         ((before,),) = (database := self.seats("ALTER TABLE seats MODIFY owner TEXT")).query(
             "SELECT @@max_allowed_packet"
@@ -267,7 +274,7 @@ class CompoundStatements(BatchCase):
         manager = await self.start(database, Sales)
         sizes = [2700] * 7 + [8160]
         results = await self.submit_all(manager, *(sale(k, owner="é" * size) for k, size in enumerate(sizes)))
-        self.assertEqual((results, self.trips, manager.context.outages), ([b"ok:"] * 8, [3, 3, 1], []))
+        self.assertEqual((results, self.trips, manager.context.outages), ([b"ok:"] * 8, [3, 3, 1, 1], []))
 
     async def test_broken_statement_cannot_turn_the_next_value_into_code(self):
         class Broken(Sales):
@@ -282,16 +289,81 @@ class CompoundStatements(BatchCase):
             self.assert_refused(refusal, "SQL error", retry=False)
             self.assertEqual((result, rows_of(database)), (b"ok:", [("a1", "old")]))
 
-    async def test_function_that_describes_the_previous_statement_is_not_batched(self):
-        manager = await self.start(self.seats(), Sales)
-        results = await self.submit_all(manager, sale("a"), sale("b"), sale("c", "SELECT ROW_COUNT() -- alone"))
-        self.assertEqual(results[2], b"ok:[(1,)]")
+    async def test_statement_cannot_bring_a_second_one(self):
+        manager = await self.start(database := self.seats(), Scripts)
+        double = statements("INSERT INTO seats VALUES ('b', 'bob'); COMMIT")
+        result, refusal = await self.submit_all(manager, statements("INSERT INTO seats VALUES ('a', 'ann')"), double)
+        self.assert_refused(refusal, "SQL error", retry=False)
+        self.assertEqual((result, rows_of(database), self.trips), (b"ok:", [("a", "ann")], [2]))
 
-    async def test_statements_that_a_compound_statement_would_change_go_alone(self):
-        manager = await self.start(self.seats(), Sales)
-        limited = sale("x", "SELECT seat FROM seats LIMIT 1 ROWS EXAMINED 5")
-        results = await self.submit_all(manager, *map(sale, range(9)), limited, sale("y", "SELECT (SELECT 0x41) + 0"))
-        self.assertEqual(results[-2:], [b"ok:[('0',)]", b"ok:[(65,)]"])
+    async def test_statements_in_a_batch_have_their_ordinary_meaning(self):
+        manager = await self.start(self.seats("CREATE VIEW masks AS SELECT (SELECT 0x31) + 0 AS mask"), Sales)
+        reads = {
+            "SELECT seat FROM seats LIMIT 1 ROWS EXAMINED 5": b"ok:[('0',)]",
+            "SELECT ROW_COUNT() -- of the sale": b"ok:[(1,)]",
+            "SELECT (SELECT 0x41) + 0": b"ok:[(65,)]",
+            "SELECT mask FROM masks": b"ok:[(49,)]",
+            "SELECT 1 INTO @unused": b"ok:[]",
+        }
+        results = await self.submit_all(manager, *map(sale, range(9)), *map(sale, "abcde", reads, strict=True))
+        self.assertEqual((results[9:], self.trips), ([*reads.values()], [11, 2, 2, 2, 2]))
+
+    async def test_statement_that_is_only_valid_in_a_stored_program_is_refused(self):
+        manager = await self.start(self.seats(), Scripts)
+        delayed = (statements(f"REPLACE DELAYED INTO seats VALUES ('{seat}', 'ann')") for seat in "ab")
+        for vote in await self.submit_all(manager, *delayed):
+            self.assert_refused(vote, "DELAYED option not supported", retry=False)
+
+    async def test_error_in_the_middle_leaves_no_row_and_keeps_the_connection(self):
+        manager = await self.start(database := self.seats(SOLD), Sales)
+        ask = sale("x", "SELECT CONNECTION_ID()"), sale("y", "SELECT CONNECTION_ID()")
+        (before,) = await self.submit_all(manager, ask[0])
+        txs = self.flight(sale("a"), sale("a1"), sale("b", owner="nobody"), sale("c"))
+        votes = await manager.txvbcast_groups.prepare_all(txs)
+        self.assertEqual(([each is True for each in votes], self.trips[-1]), ([True, False, False, True], 4))
+        self.assertEqual(await self.submit_all(manager, ask[1]), [before])
+        self.assertEqual([seat for seat, _ in rows_of(database)], ["a1", "x", "y"])
+
+    async def test_interrupt_ends_all_slow_statements_of_a_trip(self):
+        class SlowAtFirst(Sales):
+            def apply(self, cursor, payload):
+                super().apply(cursor, payload)
+                for _ in range(150 if self.runs == 1 else 0):
+                    cursor.execute(f"UPDATE seats SET owner = ({ENDLESS})")
+
+        interrupts, interrupt = [], MariadbSession.interrupt
+        self.patch(MariadbSession, "interrupt", lambda *sessions: interrupts.append(interrupt(*sessions)))
+        manager = await self.start(database := self.seats(), SlowAtFirst)
+        committing = Deferred.fromCoroutine(self.commit(manager, self.flight(sale("a"), sale("b"))))
+        running = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'UPDATE seats%'"
+        await until(lambda: database.query(running))
+        self.patch(call_timer, "BATCH_TICKS", 1)
+        self.assertEqual(await committing, [b"ok:"] * 2)
+        self.assertEqual((len(rows_of(database)), database.query(running), manager.context.outages), (2, [], []))
+        self.assertLess(len(interrupts), 20)
+
+    async def test_long_errors_of_long_statements_do_not_block_both_sides(self):
+        signal = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = @text"
+        body = f"IF @txvbcast_restoring IS NULL THEN SET @text = REPEAT('x', 500); {signal}; END IF"
+        database = self.seats(f"CREATE TRIGGER refusing BEFORE INSERT ON seats FOR EACH ROW {body}")
+        manager = await self.start(database, Scripts)
+        short, long = "INSERT INTO seats VALUES ('a', 'ann')", f"DELETE FROM seats WHERE owner = '{'x' * 245_000}'"
+        refusal, result = await self.submit_all(manager, statements(*[short] * 199, long), statements(long))
+        self.assert_refused(refusal, "xxx", retry=False)
+        self.assertEqual((result, self.trips), (b"ok:", [199]))
+
+    async def test_trip_over_tcp_fits_into_a_small_send_buffer(self):
+        def open_small(session, open_socket=MariadbSession._open_socket):
+            opened = open_socket(session)
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
+            return opened
+
+        self.patch(MariadbSession, "_open_socket", open_small)
+        relay = Relay(database := self.seats("ALTER TABLE seats MODIFY owner TEXT"), over_tcp=True)
+        self.addCleanup(relay.close)
+        manager = await self.start(relay, Sales)
+        results = await self.submit_all(manager, *(sale(k, owner="x" * 2000) for k in range(10)))
+        self.assertEqual((results, self.trips, len(rows_of(database))), ([b"ok:"] * 10, [4, 4, 2], 10))
 
 
 @for_dialects(globals(), "postgresql")
@@ -324,9 +396,9 @@ class RandomPrograms(BatchCase):
         batched = await self.start(databases[1], type("Batched", (Programs,), {"group_commit": True}))
         seen = set()
         for _ in range(600 if THOROUGH else 40):
-            error_share = random.choice([0, 0, 0.1])
-            txs = self.flight(*(draw_program(random, self.dialect, k, error_share) for k in range(6)))
-            if random.random() < 0.7:
+            error_share, is_voted = random.choice([0, 0, 0.1]), random.random() < 0.7
+            txs = self.flight(*(draw_program(random, self.dialect, k, error_share, is_voted) for k in range(6)))
+            if is_voted:
                 votes = [await Deferred.fromCoroutine(single.prepare(tx)).addErrback(lambda it: [it]) for tx in txs]
                 votes = [each[0] if isinstance(each, list) else each for each in votes]
                 expected = [*map(_comparable, votes)]

@@ -4,21 +4,23 @@ A write without ``RETURNING`` waits until a result is read, and then travels wit
 Its error therefore surfaces late, possibly in a later payload. No outcome counts before the whole batch has succeeded,
 and the caller repeats a failed batch statement by statement.
 
-The caller also does that if a batch takes more than about a second. MariaDB's statements with comments or subqueries go
-alone, and so do PostgreSQL's without simple parameters.
+The caller also does that if a batch takes more than about a second. PostgreSQL's statements without simple parameters
+go alone.
 """
 
 import re
 from collections.abc import Sequence
 from typing import Final
 
-from txvbcast.sql.session import BoundStatement, Reply, Session, Wanted
+from txvbcast.sql.session import BoundStatement, Reply, Session
 
 #: The most statements in one round trip. More would save little, and hide from the caller how long its work takes.
 STATEMENTS_MAX: Final = 200
 
 _WRITE: Final = re.compile(r"\s*(?:INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 _SAVEPOINT: Final = "SAVEPOINT txvbcast"
+#: About what a protocol adds to a statement.
+_FRAMING_BYTES: Final = 5
 
 
 class Batch:
@@ -42,16 +44,16 @@ class Batch:
             return self._session.execute(sql, parameters)
         if _WRITE.match(sql) and "RETURNING" not in sql.upper():
             return None
-        return self._send("rows")
+        return self._send()
 
     def rowcount(self) -> int:
         """Send the queued statements, and return the number of rows that the last one has matched."""
-        return self._send("rowcount").rowcount
+        return self._send().rowcount
 
     def flush(self) -> None:
         """Send the queued statements, if any."""
         if self._queue:
-            self._send("nothing")
+            self._send()
 
     def set_savepoint(self) -> None:
         """Mark the point to which :meth:`undo` returns."""
@@ -62,7 +64,7 @@ class Batch:
         self._add_own(f"ROLLBACK TO {_SAVEPOINT}")
 
     def _add_own(self, sql: str) -> None:
-        if not self._add(BoundStatement(sql, None, len(sql) + 1)):
+        if not self._add(BoundStatement(sql, None, len(sql) + _FRAMING_BYTES)):
             self._session.query(sql)
 
     def _add(self, statement: BoundStatement) -> bool:
@@ -76,8 +78,8 @@ class Batch:
         self._size += statement.size
         return True
 
-    def _send(self, wanted: Wanted) -> Reply:
+    def _send(self) -> Reply:
         statements, self._queue, self._size = self._queue, [], 0
         if len(statements) == 1:
             return self._session.execute(statements[0].sql, statements[0].parameters)
-        return self._session.execute_all(statements, wanted)
+        return self._session.execute_all(statements)
