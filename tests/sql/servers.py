@@ -254,6 +254,22 @@ class Postgresql(ProcessServer):
         return [self._program("postgres"), "-D", "data", "-h", "", "-k", str(self.directory), "-p", "5432", *options]
 
 
+class Pgbouncer(Postgresql):
+    """A pooler whose clients take turns on one session of a database, transaction by transaction."""
+
+    def __init__(self, directory: Path, target: Database) -> None:
+        super().__init__(directory)
+        self._admin_database = target.name
+        (directory / "pooler.ini").write_text(
+            f"[databases]\n{target.name} = host={target.server.directory} user=test\n"
+            f"[pgbouncer]\nunix_socket_dir = {directory}\nlisten_port = 5432\nauth_type = any\n"
+            "pool_mode = transaction\ndefault_pool_size = 1\n"
+        )
+
+    def _server_command(self) -> list[str]:
+        return [_find("pgbouncer", "pgbouncer", Path("/usr/sbin")), "pooler.ini"]
+
+
 class Mariadb(ProcessServer):
     dialect = "mariadb"
     error = pymysql.MySQLError
@@ -315,3 +331,15 @@ def temporary_server(dialect: str, disk_mib: int | None = None) -> Iterator[Any]
             yield server
         finally:
             server.kill()
+
+
+@contextmanager
+def temporary_pooler(database: Database) -> Iterator[Database]:
+    """Run PgBouncer for the duration of the block, and provide a PostgreSQL database as its clients see it."""
+    with tempfile.TemporaryDirectory(prefix="txvbcast-pgbouncer-", dir="/tmp") as directory:
+        pooler = Pgbouncer(Path(directory), database)
+        try:
+            pooler.start()
+            yield Database(pooler, database.name)
+        finally:
+            pooler.kill()
