@@ -5,7 +5,7 @@ from decimal import Decimal
 from twisted.trial import unittest
 
 from tests.sql.support import for_dialects
-from tests.sql.test_volatile import DAY, NOW, ScreenCase, payload
+from tests.sql.test_volatile import DAY, NOW, ScreenCase
 from txvbcast.sql.literals import NUMBER, TEXT, token_of
 
 INSERT = "INSERT INTO t (id, v) VALUES (1, %s)"
@@ -173,11 +173,32 @@ class OwnValue(ScreenCase):
             await self.refuses(f"{self.UPSERT} {assignments}", "ON UPDATE")
         await self.refuses("UPDATE t a JOIN t b SET a.n = b.n", "ON UPDATE")
 
-    async def test_trigger_that_may_change_the_row_causes_on_update(self):
+    async def test_any_update_trigger_causes_on_update(self):
         await self.launch_with(self.TABLE, self.trigger("BEFORE UPDATE", "SET NEW.n = 0;", when="NEW.n IS NULL"))
         await self.refuses(f"{self.UPSERT} id = id", "ON UPDATE")
         self.database.query("DROP TRIGGER g", self.trigger("AFTER UPDATE", "SET @n = NEW.n;"))
-        self.assertIs(await self.manager.prepare(self.tx(payload(f"{self.UPSERT} id = id"))), True)
+        await self.refuses(f"{self.UPSERT} id = id", "ON UPDATE")
+        await self.refuses("UPDATE t SET n = n", "ON UPDATE")
+        self.database.query("DROP TRIGGER g", self.trigger("AFTER INSERT", "SET @n = NEW.n;"))
+        await self.commits(f"{self.UPSERT} id = id")
+
+    async def test_own_value_of_the_time_keeps_the_clock_from_a_trigger_and_from_returning(self):
+        audit = self.trigger("AFTER UPDATE", "INSERT INTO u VALUES (NEW.at);")
+        await self.launch_with(self.TABLE, "CREATE TABLE u (at TIMESTAMP NULL)", audit, tables=("t", "u"))
+        await self.commits(*[f"{self.UPSERT} at = at RETURNING at"] * 2)
+        self.assertEqual(self.database.query(f"SELECT at = {DAY} FROM u"), [(1,)])
+
+    async def test_statement_that_can_read_the_new_time_causes_on_update(self):
+        await self.launch_with(self.TABLE, "CREATE TABLE u (at TIMESTAMP NULL)", tables=("t", "u"))
+        await self.refuses(f"{self.UPSERT} id = id RETURNING at", "ON UPDATE")
+        await self.refuses("UPDATE t STRAIGHT_JOIN u SET t.n = t.n, u.at = t.at", "ON UPDATE")
+
+    async def test_constraint_or_generated_column_that_reads_the_new_time_causes_on_update(self):
+        for addition in "CHECK (AT > 0)", "CHECK (at IS NULL OR n > 0)", "later INT AS (at IS NULL)":
+            await self.launch_with(self.TABLE, f"ALTER TABLE t ADD {addition}")
+            await self.refuses("UPDATE t SET n = n", "ON UPDATE")
+        await self.launch_with(self.TABLE, "ALTER TABLE t ADD CHECK (n > 0), ADD twice INT AS (2 * n)")
+        await self.commits("UPDATE t SET n = n")
 
     async def test_variable_that_is_named_like_a_column_causes_on_update(self):
         stamped = "CREATE TABLE u (total INT, at TIMESTAMP(6) NULL ON UPDATE CURRENT_TIMESTAMP(6))"

@@ -50,7 +50,7 @@ class OutlineTests(unittest.SynchronousTestCase):
             self.assertTrue(all(name for name, _ in compared_words(tokens)))
             self.assertTrue(all(write.values(["a"]) is not None for write in writes_in(dialect, tokens)))
             trigger = read_trigger(dialect, "g", f"BEFORE UPDATE ON t WHEN {sql}", sql.partition(" ")[2])
-            given, _ = after_triggers([trigger], "update", {}, Given({"a": frozenset({NULL, EMPTY, ZERO})}))
+            given = after_triggers([trigger], "update", {}, Given({"a": frozenset({NULL, EMPTY, ZERO})}))
             self.assertIsInstance(
                 effects_of(dialect, trigger, "update", {}, given, lambda write: write.table == "t").source, str
             )

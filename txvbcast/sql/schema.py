@@ -35,6 +35,7 @@ class Input:
     :ivar counter: the name of the feature that numbers the rows in which the column gets one of ``counted_values``.
     :ivar clock_values: the values that the column replaces with the current time.
     :ivar on_update: the clause that sets the column to the current time in each update that omits it.
+    :ivar is_watched: whether a ``CHECK`` constraint or a generated column reads the time that ``on_update`` gives.
     """
 
     name: str
@@ -44,6 +45,7 @@ class Input:
     clock_values: tuple[str, ...] = ()
     on_update: str = ""
     family: Family = "other"
+    is_watched: bool = False
 
 
 def _by_name(columns: Iterable[Column]) -> tuple[Column, ...]:

@@ -144,8 +144,11 @@ class Screen:
             rules, table = self._rules_of(session, write.table), self._tables[write.table]
             values = write.values(list(rules.inputs))
             given = given_by(session.dialect, write, rules.inputs)
-            given, may_assign = after_triggers(rules.triggers, write.operation, values, given)
-            changes_row = write.operation == "update" and (may_assign or not write.changes_nothing)
+            given = after_triggers(rules.triggers, write.operation, values, given)
+            # MariaDB computes ON UPDATE even for a row that it then leaves as it was, and a trigger can see that time.
+            is_idle = write.changes_nothing and not any(
+                trigger.fires_for(write.operation, values) for trigger in rules.triggers
+            )
             for trigger in rules.triggers:
                 effects = effects_of(session.dialect, trigger, write.operation, values, given, is_listed)
                 if effects.source:
@@ -154,13 +157,16 @@ class Screen:
                         f"drop or rewrite the trigger on every node, and {_ADVICE}"
                     )
                 values |= {name: {value} for name, value in effects.assigned.items()}
-                writes += [each for each in dict.fromkeys(map(Write.in_trigger, effects.writes)) if each not in writes]
+                # In a trigger, x = x can assign a local variable to a column.
+                writes += [each for each in dict.fromkeys(map(Write.as_change, effects.writes)) if each not in writes]
             sets_row_id = session.dialect == "sqlite" and len(values) > len(rules.inputs)  # no other name is accepted
             for column in rules.inputs.values():
                 if column.name.lower() in values:
                     source = _column_source(session.dialect, write, column, values[column.name.lower()], sets_row_id)
+                elif write.operation == "update" and (column.is_watched or not is_idle):
+                    source = column.on_update
                 else:
-                    source = column.on_update if changes_row else ""
+                    continue
                 if source:
                     yield (
                         f"column {column.name!r} of table {table!r} gets its value from {source}; "

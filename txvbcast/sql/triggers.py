@@ -108,15 +108,15 @@ def _steps(code: Tokens, always: list[_Condition]) -> Iterator[_Step]:
 
 def after_triggers(
     triggers: Sequence[Trigger], operation: WriteKind, values: Mapping[str, set[str]], given: Given
-) -> tuple[Given, bool]:
-    """Return the facts that hold in any order of a table's triggers, and whether these may change the new row."""
+) -> Given:
+    """Return the facts that hold in any order of a table's triggers."""
     before = [each for each in triggers if each.is_before and each.fires_for(operation, values)]
     while True:
         row = _Row(operation, values, given)
         assigned = {name for trigger in before for name in row.assigned_by(trigger)}
         kept = {} if _ALL in assigned else {name: each for name, each in given.excluded.items() if name not in assigned}
         if len(kept) == len(given.excluded):
-            return given, bool(assigned)
+            return given
         given = Given(kept)
 
 

@@ -47,8 +47,8 @@ class Write(NamedTuple):
         """Whether this only assigns columns to themselves."""
         return {value for row in self.rows for value in row} == {UNCHANGED}
 
-    def in_trigger(self) -> Write:
-        """Return this write as a trigger's, in which ``x = x`` can assign a local variable to a column."""
+    def as_change(self) -> Write:
+        """Return this write with ``x = x`` counting as any other assignment."""
         rows = (tuple(OTHER if value == UNCHANGED else value for value in row) for row in self.rows)
         return self._replace(rows=frozenset(rows))
 
@@ -71,7 +71,10 @@ def writes_in(dialect: str, tokens: Tokens) -> list[Write]:
     """Return the writes of one statement, including those in its ``WITH`` clause."""
     tokens = tokens[: find(tokens, ";")]
     ignores_errors = dialect == "mariadb" and "ignore" in tokens
-    return [write._replace(ignores_errors=ignores_errors) for write in _statement(dialect, tokens) if write.table]
+    writes = [write._replace(ignores_errors=ignores_errors) for write in _statement(dialect, tokens) if write.table]
+    # RETURNING, and the assignments to another table of a join, can read the time that ON UPDATE has computed.
+    is_seen = "returning" in tokens or any(each.operation == "update" and not each.changes_nothing for each in writes)
+    return [write.as_change() for write in writes] if is_seen else writes
 
 
 def _statement(dialect: str, tokens: Tokens) -> Iterator[Write]:
