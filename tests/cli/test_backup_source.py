@@ -77,6 +77,7 @@ class BackupSourceTests(BackupNodesCase):
             self.assertEqual((document["not_compared"], document["without_initial_data"]), (["seats"], ["bank"]))
         for text in stderr, json.loads(stdout)["warning"], await self.text("verify", self.path):
             self.assertRegex(text, "(?s)seats was not compared.*initial data of external resource manager bank")
+            self.assertIn("after a restore, every instance must begin with that data", text)
 
     async def test_node_with_a_quorum_is_preferred_to_earlier_ones_without(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(0, False), BackupNode(104, True))

@@ -27,7 +27,8 @@ class BackupCaveats(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.without_initial_data:
             yield (
                 f"any initial data of external resource manager {', '.join(self.without_initial_data)} is missing, "
-                "because no instance has uploaded a snapshot (see docs/development/external-managers.md#initial-data)"
+                "because no instance has uploaded a snapshot, so after a restore, every instance must begin with that "
+                "data (see docs/reference/resource-managers.md#first-snapshot)"
             )
 
 
