@@ -39,7 +39,7 @@ class ComparisonTests(unittest.SynchronousTestCase):
         self.vote(3, (0, 7, 1))
         self.vote(2, (0, 7, 2))
         (reply,), (event,) = self.results()
-        self.assertRegex(reply.reason, "manager seats would write different values on nodes 2 and 3; .*ORDER BY")
+        self.assertRegex(reply.reason, "manager seats would write different values on nodes 2 and 3; .*ORDER BY.*set")
         self.assertFalse(reply.is_veto)
         self.assertEqual(
             event, {"kind": "votes_differ", "node_id": 0, "reason": reply.reason, "rm": "seats", "members": (2, 3)}

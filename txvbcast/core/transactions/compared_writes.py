@@ -17,8 +17,8 @@ from txvbcast.wire.messages import Flight, Refusal, Writes
 EVENT_INTERVAL_S: Final = 10.0
 
 _CAUSES: Final = (
-    "the usual causes are a clock or a random value in apply(), a query without ORDER BY, a table that 'tables' lacks, "
-    "and databases that already differ"
+    "the usual causes are a clock or a random value in apply(), a query without ORDER BY, a string made from an "
+    "unsorted set, a table that 'tables' lacks, and databases that already differ"
 )
 
 
