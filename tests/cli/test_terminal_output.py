@@ -17,7 +17,7 @@ class TerminalTests(CliCase):
         exported = await self.text("kv", "export")
         self.assertIn("\u202e", exported)
         self.patch(raw, "is_terminal", lambda: True)
-        self.assertEqual(await self.text("kv", "get", "k"), SHOWN)
+        self.assertEqual(await self.text("kv", "get", "k"), SHOWN + "\n")
         self.assertEqual(await self.text("kv", "get", "--prefix", "k"), f"k\n{SHOWN}\n")
         shown = await self.text("kv", "export")
         self.assertEqual((shown[:-1].isprintable(), json.loads(shown)), (True, json.loads(exported)))
