@@ -7,7 +7,7 @@ from typing import Final
 
 from tests.cli.invocation import vbcast
 from tests.patience import WAIT_S
-from tests.released.trees import unpack_earlier
+from tests.released.trees import RELEASED_LEVEL, unpack_earlier
 from tests.stored.contents import NODES, install_plugin
 from tests.stored.stored_case import FIXTURES, StoredCase, files_in
 from tests.tiers import extended, thorough
@@ -91,7 +91,7 @@ class _HeldTests:
 
         self.remove_hold(3)
         self.vbcast(3, "reload")
-        self.wait_risen()
+        self.wait_risen(NODES, RELEASED_LEVEL)  # node 3 still runs the last release
         self.assertEqual(self.ports.call(3, "/v1/kv?prefix=refused")["items"], [])
         self.assert_writable(self.fixture.cluster)
         self.assertEqual(json.loads(self.vbcast(1, "--json", "check-corruption"))["result"], "ok")
