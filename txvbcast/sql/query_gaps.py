@@ -1,6 +1,6 @@
 """Leave gaps between queries, in which SQLite can restart its write-ahead log.
 
-No checkpoint gets past an open reader. Under a stream of queries the log would therefore grow for ever, and every
+No checkpoint gets past an open reader. Under a stream of queries the log would therefore grow forever, and every
 commit would pay for another incomplete checkpoint.
 """
 
